@@ -11,7 +11,7 @@ pid_1='' pid_2='' pid_3=''
 
 pid() { eval "echo \$pid_$1"; }
 url() { echo "http://127.0.0.1:$((BASE_PORT + 2 * $1 - 1))"; }
-# The nodes run with cluster.forward, so any of them accepts any request.
+# Followers forward requests to the leader, so any node accepts any request.
 call() { curl -sS -m 5 -H "Authorization: Bearer $TOKEN" "$@"; }
 fail() {
     echo "$0: $*" >&2
@@ -32,7 +32,7 @@ trap 'exit 143' TERM HUP
 start() { # NODE
     # shellcheck disable=SC2086  # AYDER may be several words
     $AYDER serve --bind "127.0.0.1:$((BASE_PORT + 2 * $1 - 1))" --data "$dir/node-$1" \
-        --set "raft.node_id=node-$1" --set "cluster.nodes=$nodes" --set cluster.forward=true >>"$dir/node-$1.log" 2>&1 &
+        --set "raft.node_id=node-$1" --set "cluster.nodes=$nodes" >>"$dir/node-$1.log" 2>&1 &
     eval "pid_$1=$!"
 }
 wait_ready() { # NODE...; a node is ready when it knows the leader and has applied what is committed

@@ -27,7 +27,7 @@ def of_cluster(nodes: list[dict[str, object]], **flags: str) -> dict[str, str]:
 
 def test_the_defaults_are_standalone_and_majority_acknowledgement() -> None:
     cluster = load_config({}, {}, None).cluster
-    assert (cluster.nodes, cluster.write_mode, cluster.redirect_status, cluster.forward) == ((), "sync-majority", 307, False)
+    assert (cluster.nodes, cluster.write_mode, cluster.redirect_status, cluster.forward) == ((), "sync-majority", 307, True)
 
 
 def test_the_nodes_can_be_written_as_tables_as_toml_and_as_json() -> None:

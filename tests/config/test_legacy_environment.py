@@ -113,6 +113,13 @@ OLD_NODES = "a:127.0.0.1:7000,b:[::1]:7000:20, c:localhost:7010"
 OLD_MEMBER = {"RF_HA_ENABLED": "1", "RF_HA_NODES": OLD_NODES, "RF_HA_NODE_ID": "b"}
 
 
+def test_a_cluster_of_legacy_variables_redirects_unless_it_is_told_to_forward() -> None:
+    assert not load_config({}, OLD_MEMBER, None).cluster.forward
+    assert load_config({}, OLD_MEMBER, "[cluster]\nforward = true").cluster.forward
+    assert load_config({}, OLD_MEMBER | {"AYDER_CLUSTER__FORWARD": "true"}, None).cluster.forward
+    assert load_config({"cluster.forward": "true"}, OLD_MEMBER, None).cluster.forward
+
+
 def test_legacy_cluster_variables_configure_a_cluster() -> None:
     environ = OLD_MEMBER | {"RF_HA_SYNC_MODE": "2", "RF_HA_REDIRECT_STATUS": "308", "RF_HA_RETRY_AFTER": "4"}
     config = load_config({}, environ | {"BP_RETRY_AFTER_SEC": "9", "RF_HTTP_RETRY_AFTER": "8"}, None)

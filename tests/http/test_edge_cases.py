@@ -173,7 +173,7 @@ async def test_a_produce_with_an_epoch_never_auto_creates_the_topic(call: str) -
 @pytest.mark.slow
 async def test_a_tail_on_a_follower_reports_the_leader() -> None:
     """Otherwise the stream would end before its first record, and the client would reconnect every second."""
-    async with three_nodes() as cluster:
+    async with three_nodes(cluster__forward=False) as cluster:
         leader = cluster.leader
         await leader.post("/broker/topics", {"name": "t", "partitions": 1})
         await leader.produce("t", b"one")

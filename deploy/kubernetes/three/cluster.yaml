@@ -41,7 +41,7 @@
 - op: add
   path: /spec/template/spec/containers/0/env/-
   value: {name: AYDER_CLUSTER__TLS_KEY, value: /run/ayder/$(AYDER_RAFT__NODE_ID).key.pem}
-# External clients cannot follow redirects to pods, so followers forward their requests.
+# External clients cannot follow redirects to pods, so a follower that cannot forward a request rejects it.
 - op: add
   path: /spec/template/spec/containers/0/env/-
   value: {name: AYDER_CLUSTER__FORWARD, value: "true"}

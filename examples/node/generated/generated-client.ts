@@ -1,14 +1,13 @@
 // Uses the types that openapi-typescript generates. Run it with `npm ci && npm run build && node build/generated-client.js`.
 import assert from "node:assert/strict";
 import { randomUUID } from "node:crypto";
-import createClient, { createQuerySerializer } from "openapi-fetch";
+import createClient from "openapi-fetch";
 import type { paths } from "./ayder-api.js";
 
 const baseUrl = (process.env.AYDER_URL || "http://127.0.0.1:1109").split(",")[0];
 const client = createClient<paths>({
   baseUrl,
   headers: { Authorization: `Bearer ${process.env.AYDER_TOKEN || "dev"}` },
-  querySerializer: (query) => createQuerySerializer()({ forward: "1", ...query }),
   bodySerializer: (body) => {
     const isRaw = [String, ArrayBuffer, Blob, ReadableStream].some((type) => Object(body) instanceof type);
     return isRaw || ArrayBuffer.isView(body) ? body : JSON.stringify(body);

@@ -368,7 +368,7 @@ def test_the_command_prints_urls_token_and_example_requests(
     assert "token: dev\n" in output
     calls = [line for line in output.splitlines() if line.startswith("curl ")]
     assert len(calls) == 3
-    assert all(line.startswith('curl -L --location-trusted -H "Authorization: Bearer dev" ') for line in calls)
+    assert all(line.startswith('curl -H "Authorization: Bearer dev" ') for line in calls)
 
 
 def test_a_child_that_cannot_be_started_gives_an_error_message(

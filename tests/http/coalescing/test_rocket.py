@@ -135,7 +135,10 @@ async def test_held_responses_keep_their_order_through_pipelining_and_disconnect
 
 
 async def test_held_responses_name_the_epoch_that_a_leader_change_has_ended():
-    async with three_nodes() as cluster, Conversation(cluster.leader, cluster.leader.node.config.http.port, seed=0) as talk:
+    async with (
+        three_nodes(cluster__forward=False) as cluster,
+        Conversation(cluster.leader, cluster.leader.node.config.http.port, seed=0) as talk,
+    ):
         await talk.recreate(storage="rocket")
         epoch = (await cluster.leader.post("/broker/topics/t/produce", b"1"))["epoch"]
         async with while_held(talk):

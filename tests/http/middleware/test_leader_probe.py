@@ -42,7 +42,7 @@ class FakeLeader:
 
 
 async def warnings_about(leader, nursery):
-    probe = LeaderProbe(leader.followed, leader.heartbeats)
+    probe = LeaderProbe(leader.followed, leader.heartbeats, lambda node_id: True)
     nursery.start_soon(probe.run, leader)
     seen = set()
     while trio.current_time() < ELECTION_TIMEOUT_S + 2:

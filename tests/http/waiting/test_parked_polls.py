@@ -84,7 +84,7 @@ async def writes_missed_by_a_deposed_leader(monkeypatch, path):
 
     The old leader learns that its last entry is committed only after its successor has acknowledged another write.
     """
-    async with three_nodes() as cluster, trio.open_nursery() as nursery:
+    async with three_nodes(cluster__forward=False) as cluster, trio.open_nursery() as nursery:
         target, old, others = await poll_at_end(cluster, path), cluster.leader, cluster.followers
         for other in others:
             await eligible(other)

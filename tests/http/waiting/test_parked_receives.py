@@ -288,7 +288,7 @@ async def test_a_parked_receive_follows_a_change_of_its_queues_order(order):
 @over_both_protocols
 @with_and_without_ack
 async def test_a_receive_ends_when_its_node_stops_leading(protocol, acknowledges, crash):
-    async with three_nodes() as cluster:
+    async with three_nodes(cluster__forward=False) as cluster:
         old, name = cluster.leader, cluster.leader_name
         await old.post("/broker/topics", {"name": "t", "partitions": 1})
         await old.call("PUT", QUEUE, {}, ok=200)

@@ -346,7 +346,7 @@ def test_a_checkpoint_has_version_4_only_where_a_topic_has_a_schema() -> None:
 
 @pytest.mark.slow
 async def test_the_next_leader_validates_too() -> None:
-    async with three_nodes() as cluster:
+    async with three_nodes(cluster__forward=False) as cluster:
         first = cluster.leader
         await begin(first)
         await put(first, "shape", PROTO, kind="proto")

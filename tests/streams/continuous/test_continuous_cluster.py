@@ -92,7 +92,7 @@ async def until_all_is_read(cluster: Cluster) -> None:
 
 @pytest.mark.slow
 async def test_only_the_leader_runs_queries_and_followers_report_progress() -> None:
-    async with three_nodes() as cluster:
+    async with three_nodes(cluster__forward=False) as cluster:
         leader = cluster.leader
         await leader.post("/broker/topics", {"name": "clicks", "partitions": 1})
         await leader.call("PUT", "/streams/c", COUNT, ok=200)

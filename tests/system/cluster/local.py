@@ -196,8 +196,7 @@ class Cluster:
     def _configure(self, name: str) -> None:
         lines = ["[raft]", f"election_timeout_ms = {self.election_timeouts_ms[name]}", "[cluster]"]
         lines += [f'{setting} = "{path}"' for setting, path in self._certificates.get(name, {}).items()]
-        if self.forwards:
-            lines.append("forward = true")
+        lines.append(f"forward = {str(self.forwards).lower()}")
         lines.append("nodes = [")
         for peer in self.names:
             host, port = self.addresses[peer]

@@ -39,10 +39,11 @@ class OneToThree(Cluster):
     def _configure(self, name: str) -> None:
         lines = ["[raft]", f"election_timeout_ms = {self.election_timeouts_ms[name]}"]
         lines += ["[http]", f"port = {self.client_ports[name]}"]
+        lines += ["[cluster]", f"forward = {str(self.forwards).lower()}"]
         if name != FIRST:
             url = f"http://127.0.0.1:{self.client_ports[FIRST]}"
             first = f'{{ id = "{FIRST}", host = "127.0.0.1", raft_port = {self.addresses[FIRST][1]}, http_url = "{url}" }}'
-            lines += ["[cluster]", f'join = "127.0.0.1:{self.addresses[name][1]}"', f"nodes = [{first}]"]
+            lines += [f'join = "127.0.0.1:{self.addresses[name][1]}"', f"nodes = [{first}]"]
         (self._directory / name / "ayder.toml").write_text("\n".join([*lines, ""]))
 
     def addition(self, name: str) -> dict[str, Any]:

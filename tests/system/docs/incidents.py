@@ -70,7 +70,7 @@ def cluster_of_the_guide(machines: Machines, *, forward: bool = True) -> None:
     machines.instead["8443"] = str(free_ports(1)[0])  # for a member whose address changes
     for step in _SETUP_STEPS:
         if step == "check-config" and not forward:  # this step copies the settings to the machines
-            prepare(machines, "sed -i '/^forward/d' secrets/node-*/ayder.toml")
+            prepare(machines, "sed -i '/^.cluster.$/a forward = false' secrets/node-*/ayder.toml")
         _follow_the_guide(machines, step)
     machines.variables["SSL_CERT_FILE"] = str(machines.machines / "operator/home/secrets/authority/ca.pem")
     prepare(machines, f"{_WAIT_FOR_ALL}; ayder produce orders -p 0 --ack all tea milk")

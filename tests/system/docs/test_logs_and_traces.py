@@ -26,7 +26,7 @@ _, LOGS, TRACES = text_of("../examples/telemetry/README.md").split("\n## ")
 
 @pytest.fixture
 def cluster(tmp_path):
-    with Cluster(tmp_path / "cluster") as cluster:
+    with Cluster(tmp_path / "cluster", cluster__forward="true") as cluster:
         cluster.start()
         cluster.wait_founded()
         yield cluster
@@ -162,7 +162,7 @@ def test_the_otlp_exporter_writes_spans_that_sql_reads(server, run):
     for _ in range(512):
         provider.get_tracer("test").start_span("full", attributes={f"attribute.{n}": n for n in range(16)}).end()
     spans = recorded.get_finished_spans()
-    url = f"{server.url}/broker/topics/traces/produce?forward=1"
+    url = f"{server.url}/broker/topics/traces/produce"
     sender = exporter.OTLPSpanExporter(url, headers={"Authorization": "Bearer dev"}, compression=Compression.Gzip)
     assert sender.export(spans) is SpanExportResult.SUCCESS
     sender.shutdown()

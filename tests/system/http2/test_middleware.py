@@ -101,8 +101,8 @@ def test_a_cluster_forwards_redirects_logs_and_stops(spawn, app, scheme):
     assert leader.call("GET", "/private?ticket=SECRET")[0] == (403 if app in ("ordinary", "transparent_proxy") else 404)
     leader.call("POST", "/hooks/shop/SECRET", b"{}")
 
-    assert follower.call("POST", "/broker/topics/t/produce?forward=1", b"x")[0] == 200
-    _, redirect = follower.call("POST", "/broker/topics/t/produce?secret=SECRET", b"x")
+    assert follower.call("POST", "/broker/topics/t/produce", b"x")[0] == 200
+    _, redirect = follower.call("POST", "/broker/topics/t/produce?forward=0&key=SECRET", b"x")
     assert json.loads(redirect)["leader_url"] == leader.url
     assert follower.queue_url().startswith(follower.url)
 

@@ -24,7 +24,7 @@ url, topic, value = os.environ["AYDER_URL"], uuid.uuid4().hex, bytes(range(256))
 redirect = produce.sync(topic, client=AuthenticatedClient(url, "dev"), body=File(BytesIO(value)))
 assert redirect.error == "redirect_to_leader" and redirect.redirect.location.startswith(redirect.leader_url)
 
-client = AuthenticatedClient(url, "dev", httpx_args={"params": {"forward": "1"}}, raise_on_unexpected_status=True)
+client = AuthenticatedClient(url, "dev", raise_on_unexpected_status=True)
 assert create_topic.sync(client=client, body=models.CreateTopicBody(topic, partitions=1)).created
 assert produce.sync(topic, client=client, body=File(BytesIO(value))).offset == 0
 batch = File(BytesIO(b'{"json":{"n":1},"headers":{"a":"b"}}\n{"json":{"n":2}}'))

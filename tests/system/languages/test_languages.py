@@ -28,7 +28,8 @@ EXAMPLES = ROOT / "examples"
 
 @pytest.fixture(scope="module")
 def shared_cluster(tmp_path_factory):
-    with Cluster(tmp_path_factory.mktemp("cluster"), topics__default_partitions=1, http__workers=0) as cluster:
+    settings = {"topics__default_partitions": 1, "http__workers": 0, "cluster__forward": "true"}
+    with Cluster(tmp_path_factory.mktemp("cluster"), **settings) as cluster:
         cluster.start()
         yield cluster
 

@@ -334,7 +334,7 @@ async def test_a_description_lists_members_only_for_the_topics_that_the_token_ca
 
 @pytest.mark.slow
 async def test_a_quota_exempts_an_owners_heartbeats_also_at_a_follower_and_a_new_leader():
-    async with three_nodes(toml=scoped_tokens(app="*") + "\ndaily = 5", **SLOW_TIMERS) as cluster:
+    async with three_nodes(toml=scoped_tokens(app="*") + "\ndaily = 5", cluster__forward=False, **SLOW_TIMERS) as cluster:
         await create(cluster.leader, "t")
         ann = Member(cluster.leader.holding("app"), "ann")
         await ann.settle()

@@ -382,7 +382,7 @@ async def test_a_rocket_topic_cursor_is_valid_only_in_its_epoch(mock_clock: trio
 # -- clusters -----------------------------------------------------------------------------------------------------
 @pytest.mark.slow
 async def test_a_cursor_is_valid_on_every_node_and_after_a_leader_change() -> None:
-    async with three_nodes() as cluster:
+    async with three_nodes(cluster__forward=False) as cluster:
         await filled(cluster.leader, 3, 3)
         await cluster.settle()
         page = await cluster.leader.get(f"{RECORDS}?limit=2")

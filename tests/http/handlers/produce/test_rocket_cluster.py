@@ -26,7 +26,7 @@ async def begin(cluster: Cluster) -> str:
 
 @pytest.mark.slow
 async def test_followers_store_nothing_and_redirect_to_the_leader() -> None:
-    async with three_nodes() as cluster:
+    async with three_nodes(cluster__forward=False) as cluster:
         epoch = await begin(cluster)
         for follower in cluster.followers:
             assert (await follower.call("POST", PRODUCE, b"v")).status == 307

@@ -100,7 +100,7 @@ async def test_a_refused_request_holds_nothing():
 
 @pytest.mark.slow
 async def test_only_the_leader_takes_a_hold_and_a_failover_ends_it(tmp_path):
-    async with three_nodes(tmp_path) as cluster:
+    async with three_nodes(tmp_path, cluster__forward=False) as cluster:
         await create(cluster.leader)
         await send(cluster.leader, {"value": "job"})
         await hold(cluster.followers[0], 3_600_000, ok=307)
