@@ -62,7 +62,7 @@ _EARLIEST = -2
 
 _RECORDS_TYPE = "application/vnd.ayder.records+ndjson"
 _Offset = dict[str, Any]
-"""The next offset of each partition. The key ``_TOPIC_ID`` holds the topic's ID, which older releases did not report."""
+"""The next offset of each partition. The key ``_TOPIC_ID`` holds the topic's ID, unless a user wrote the offsets."""
 _SparkRow = tuple[bytes | None, bytes, str, int, int, datetime.datetime, dict[str, str]]
 
 
@@ -172,14 +172,14 @@ class _Topic:
         self.allows_data_loss = options.get("failondataloss", "true").lower() == "false"
         self.client = _Client(options)
 
-    def describe(self) -> tuple[str | None, dict[str, tuple[int, int]]]:
+    def describe(self) -> tuple[str, dict[str, tuple[int, int]]]:
         """Return the topic's ID and the current start and end offset of each partition.
 
         A topic that is kept only in memory reports an ``epoch``, which changes when it loses its records. That is used as its ID.
         """
         described = self.client.call("GET", f"/broker/topics/{_quoted(self.name)}")
         bounds = {str(p["partition"]): (p["log_start_offset"], p["high_watermark"]) for p in described["partitions"]}
-        return described.get("epoch") or described.get(_TOPIC_ID), bounds
+        return described.get("epoch") or described[_TOPIC_ID], bounds
 
     def offsets(self, option: str) -> _Offset:
         """Resolve ``earliest``, ``latest``, or a JSON object of offsets in which omitted partitions default to the earliest."""
@@ -214,8 +214,7 @@ class _Topic:
 
     def was_recreated(self, part: _Range) -> bool:
         """Return whether the topic has been deleted and recreated since the offset range ``part`` was planned."""
-        # A node of an older release reports no topic ID, in which case the topic is assumed to be the same.
-        return part.topic_id is not None and self.describe()[0] not in (None, part.topic_id)
+        return part.topic_id is not None and self.describe()[0] != part.topic_id
 
     def commit(self, group: str, end: _Offset) -> None:
         """Commit the offsets that Spark has processed for a consumer group."""

@@ -102,8 +102,8 @@ class KeyReader(Follower):
             return (yield from self._from({"offset" if start.isdecimal() else "from": start}))
         if start.isdecimal():
             return (yield from self._from_offset(int(start)))
-        if start.startswith("tail:"):
-            return (yield from self._from_tail(start))
+        if start.startswith("tail:"):  # it counts the records of all keys and partitions together, unlike the node
+            return self._read_partitions(None)
         return (yield from self._from({"from": start}))
 
     def _from(self, where: Mapping[str, object], first_offset: int = 0) -> Plan[list[Record]]:
@@ -111,12 +111,12 @@ class KeyReader(Follower):
         limit = self._options.filtered_page_limit(self._options.limit)
         reply = yield from self._request({**where, "limit": limit, **self._filter.parameters})
         self._filter.require_bounds_applied("ayder-bounded" in reply.headers)
-        records = records_of(self._topic, reply.body, Record, self._filter.matches)
+        records = records_of(self._topic, reply.body, Record, self._filter.matches_key)
 
         needs_cursor = self.follows and self._filter.has_own_partition
         if reply.headers["ayder-truncated"] == "false" or needs_cursor:
             return self._accept([record for record in records if record.offset >= first_offset], reply)
-        unread = reply.headers.get("ayder-unread-partitions")  # an older node does not say
+        unread = reply.headers.get("ayder-unread-partitions")  # the node leaves out a long list
         if self.follows or unread is None:
             return self._read_partitions(None)
         return self._read_partitions(sorted({*loads(unread), *[record.partition for record in records]}))
@@ -129,20 +129,6 @@ class KeyReader(Follower):
         if was_deleted or (is_ahead and self.follows):  # ``Reader`` raises, or waits for that offset
             return self._read_partitions(None)
         return (yield from self._from({"from": "earliest"}, offset))
-
-    def _from_tail(self, start: str) -> Plan[list[Record]]:
-        """Begin at the last records of all keys and partitions together. The node applies the count to each partition."""
-        if self._filter.has_bounds:  # only the node applies them
-            return self._read_partitions(None)
-        reply = yield from self._request({"from": start, "limit": self._options.page_limit(None)})
-        if reply.headers["ayder-truncated"] != "false":
-            return self._read_partitions(None)
-
-        everything = _by_timestamp(records_of(self._topic, reply.body, Record))
-        surplus = max(0, len(everything) - int(start.removeprefix("tail:")))
-        last = {(record.partition, record.offset) for record in everything[surplus:]}
-        matches = records_of(self._topic, reply.body, Record, self._filter.matches)
-        return self._accept([record for record in matches if (record.partition, record.offset) in last], reply)
 
     def _request(self, parameters: Mapping[str, object]) -> Plan[Reply]:
         query = {**parameters, "max_bytes": MAX_BUFFERED_BYTES}

@@ -16,7 +16,7 @@ class Failure(NamedTuple):
 
     reason: str = ""
     cause: str = ""
-    """The header ``Ayder-Failure-Cause``. Workers before 0.14.0 do not send it, so their reason is searched instead."""
+    """The header ``Ayder-Failure-Cause``. It is optional, so the reason of a worker without it is searched instead."""
 
     @property
     def blames_disk(self) -> bool:

@@ -77,10 +77,7 @@ class LimitReached(AyderError):
 
 
 class DiskFull(AyderError):
-    """A request was rejected for lack of disk space.
-
-    The message must contain "the disk is full", because task workers of 0.12.0 do not know the field ``resource``.
-    """
+    """A request was rejected for lack of disk space."""
 
     def __init__(self, message: str) -> None:
         super().__init__(ErrorCode.STORAGE_FULL, message, resource=Resource.DISK.value)

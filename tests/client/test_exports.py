@@ -53,7 +53,7 @@ def test_an_export_that_is_always_truncated_is_an_error():
         client.api("GET", EXPORT)
 
 
-def test_an_older_node_sends_no_marker():
+def test_a_response_that_names_no_marker_needs_none():
     with client_of([b"1\n"], marker=None) as (client, _):
         assert client.api("GET", EXPORT).body == b"1\n"
 

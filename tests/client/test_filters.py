@@ -1,4 +1,4 @@
-"""``topic.read`` with a filter returns the same records whether the node applies the filter or ignores it."""
+"""``topic.read`` with a filter returns the records that a model selects."""
 
 from random import Random
 
@@ -10,12 +10,10 @@ from ayder.model.matching import parse_matcher
 from tests.support.filters import FILTERS, check_client, random_messages
 
 
-@pytest.fixture(params=["node filters", "node ignores the filter"])
-def either_node(request, monkeypatch):
+@pytest.fixture
+def small_pages(monkeypatch):
     monkeypatch.setattr(reading, "PAGE", 7)
     monkeypatch.setattr(reading, "_MIN_FILTERED_PAGE", 3)
-    if request.param == "node ignores the filter":
-        monkeypatch.setattr(filters.Filter, "parameters", {})
 
 
 @pytest.fixture
@@ -26,7 +24,7 @@ def topic(ayder, request):
 
 
 @pytest.mark.slow
-def test_a_read_equals_the_model(either_node, topic):
+def test_a_read_equals_the_model(small_pages, topic):
     topic.send_batch(random_messages(Random(1), 60, partitions=3))
     check_client(topic, FILTERS)
 
@@ -40,20 +38,13 @@ def test_a_read_can_start_at_the_last_records_of_a_key(topic):
 
 @pytest.mark.sampled
 @pytest.mark.parametrize("partition", [None, 1, [0, 1]])
-def test_following_finds_matches_after_many_other_records(either_node, topic, partition):
+def test_following_finds_matches_after_many_other_records(small_pages, topic, partition):
     topic.send("0", key="ann", partition=1)
     records = topic.read(key_prefix="an", follow=True, partition=partition)
     assert next(records).text == "0"
     for number in "123":
         topic.send_batch([*[Message("other", "bob")] * 20, Message(number, "anna")], partition=1)
         assert next(records).text == number
-
-
-def test_the_node_does_the_selecting(topic, monkeypatch):
-    topic.send_batch([Message("", key, {"type": kind}) for key in ("ann", "bob") for kind in "ab"])
-    monkeypatch.setattr(filters.Filter, "matches", lambda *_: True)
-    for conditions in ({"key": "ann"}, {"key_prefix": "a"}, {"header": "type:a"}):
-        assert len(list(topic.read(**conditions))) == 2
 
 
 def test_a_key_may_be_long_and_binary(topic):

@@ -53,7 +53,6 @@ def test_the_records_and_their_order_equal_those_of_a_read_of_each_partition(top
         ("earliest", {"limit": 5, "own_partition": True}, 5),
         ("last:2", {"follow": True, "limit": 2}, 2),
         (0, {"limit": 5}, 5),
-        (-3, {}, 3),
     ],
 )
 def test_a_short_result_takes_at_most_three_requests(topic, calls, start, options, count):

@@ -40,7 +40,8 @@ def test_missing_input_is_never_plain_success(
     join = {"left": {"topic": "visits"}, "right": {"topic": "visits"}, "on": {"left_key": "n", "right_key": "n"}}
     assert ayder.join({**join, "emit": {"max_rows": 1}})["truncated"]
     assert "continue from next_offsets" in caplog.text and "could not read 1 record" in caplog.text
-    monkeypatch.setattr("ayder.client.queries.json_of", lambda reply: {**json_of(reply), "deleted": 5})
+    lost = {"deleted": 5, "incomplete": "the result is incomplete: retention deleted 5 records before they were read"}
+    monkeypatch.setattr("ayder.client.queries.json_of", lambda reply: {**json_of(reply), **lost})
     for ask in (lambda: ayder.query("visits select count"), lambda: ayder.join(join)):
         with pytest.raises(Incomplete, match="retention deleted"):
             ask()

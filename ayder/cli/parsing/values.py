@@ -93,5 +93,5 @@ def age_text(ms: int) -> str:
 
 
 def lag_text(fields: Mapping[str, Any]) -> str | None:
-    """Format ``fields["lag_seconds"]`` as an age. Return ``None`` if it is missing, as in responses of servers before 0.4.0."""
+    """Format ``fields["lag_seconds"]`` as an age. Return ``None`` if the response has no such field."""
     return age_text(fields["lag_seconds"] * 1000) if "lag_seconds" in fields else None

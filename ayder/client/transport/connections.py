@@ -237,7 +237,7 @@ def default_context(*, cafile: str | None = None, capath: str | None = None) -> 
 
 def tls_context(verify: ssl.SSLContext | bool | str) -> ssl.SSLContext:
     """Return the TLS context for the ``verify`` argument of a client."""
-    if isinstance(verify, str):  # a path to CA certificates, still accepted because the async client of release 0.2.0 took one
+    if isinstance(verify, str):  # a path to CA certificates, as in other HTTP clients
         return default_context(capath=verify) if os.path.isdir(verify) else default_context(cafile=verify)
     if not isinstance(verify, bool):
         return verify

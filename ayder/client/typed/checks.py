@@ -17,7 +17,6 @@ from functools import lru_cache
 from typing import Any, Final, NamedTuple, TypeVar, get_args, get_type_hints
 from weakref import WeakSet
 
-from ayder.client.typed.model_aliases import with_input_names
 from ayder.client.typed.values import declared_fields, decode, field_names, is_model, to_plain
 
 logger = logging.getLogger("ayder.client")
@@ -27,7 +26,6 @@ _SCALARS: Final = (str, int, float, type(None))
 _COLLECTIONS: Final = (list, tuple, set, frozenset, deque)
 _to_json = json.JSONEncoder(allow_nan=False).encode
 _warned_of_change = WeakSet[type]()
-_warned_of_aliases = WeakSet[type]()
 
 
 def checked_plain(instance: Any) -> object:
@@ -45,18 +43,7 @@ def checked_plain(instance: Any) -> object:
 
 
 def _check_model(model: Any, plain: Any) -> None:
-    kind = type(model)
-    text = _to_json(plain)
-    _reject_masked_secrets(model, text)
-
-    with suppress(Exception):  # reading it back will report the same error
-        if kind not in _warned_of_aliases and with_input_names(text.encode(), kind):
-            _warned_of_aliases.add(kind)
-            logger.warning(
-                "%s has a field whose serialization alias differs from its validation alias. "
-                "Clients older than 0.6.0 misread such a field, so upgrade the readers first",
-                kind.__name__,
-            )
+    _reject_masked_secrets(model, _to_json(plain))
 
 
 # -- the contents of an instance ----------------------------------------------------------------------------------

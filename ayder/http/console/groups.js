@@ -123,7 +123,7 @@ async function groupView({ page, path: [group], signal }) {
     latest = await get(["broker", "groups", group], { signal });
     const { lag, lag_seconds: seconds, removed, partitions } = latest;
     table.update(partitions);
-    members.update(latest.members ?? []); // a leader before 0.13.0 has no such field
+    members.update(latest.members);
     const topics = [...new Set(partitions.map(({ topic }) => topic))];
     show(
       head,

@@ -121,12 +121,9 @@ function* noteTexts(queue) {
   if (queue.paused) yield [queueLink(queue), " is paused."];
   const retaining = queue.problems?.find(({ kind }) => kind === RETAINING);
   if (retaining) yield queueText({ queue, ...retaining });
-  for (const { state, jobs, isPartial, lacksNewest, error } of [...queue.unfinished.samples, queue.deadJobs]) {
-    const examined = `${lacksNewest ? "oldest " : ""}${count(jobs.length)}`;
-    if (isPartial && !error) yield [queueLink(queue), ` may have more ${state} jobs than the ${examined} that were examined.`];
-  }
-  for (const { job } of queue.unfinished.periodicRuns.filter(({ occurrences }) => occurrences === null)) {
-    yield [taskLink({ name: job.task, queue }), " has outlasted an occurrence, but only nodes from 0.9.0 can count how many."];
+  for (const { state, jobs, isPartial, error } of [...queue.unfinished.samples, queue.deadJobs]) {
+    if (!isPartial || error) continue;
+    yield [queueLink(queue), ` may have more ${state} jobs than the ${count(jobs.length)} that were examined.`];
   }
 }
 

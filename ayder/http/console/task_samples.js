@@ -25,7 +25,7 @@ export function readUnfinishedSamples(queue, signal) {
 /**
  * Return the `jobs` in a state with their tasks, and whether the sample `isPartial`. An `error` affects only this sample.
  *
- * It `isCostly` if it took more than one request, and `lacksNewest` if a node before 0.9.0 has listed only the oldest dead jobs.
+ * It `isCostly` if it took more than one request.
  */
 export async function readSample(queue, state, signal) {
   const sample = { state, jobs: [], isPartial: false };
@@ -61,7 +61,6 @@ async function list(queue, sample, signal) {
     sample.isCostly = true;
   }
   sample.isPartial = true;
-  sample.lacksNewest = isDead && !page.newest_first;
   return jobs;
 }
 
@@ -80,7 +79,7 @@ async function withTaskFromRecord(queue, job, signal) {
   return { ...job, task: taskField({ preview: record?.value ?? "" }) };
 }
 
-/** Return each periodic task's oldest run among unfinished jobs: its `job`, and the `occurrences` since, or null if unknown. */
+/** Return each periodic task's oldest run among unfinished jobs: its `job`, and the `occurrences` since. */
 export function currentRuns(jobs, schedules, signal) {
   const runs = jobs.filter((job) => job.state !== "waiting" && job.preview.includes(PERIODIC_MARK));
   const runsByTask = Map.groupBy(runs, ({ task }) => task);
@@ -103,5 +102,5 @@ async function occurrencesSince(schedule, time, signal) {
   if (elapsed <= 0) return 0;
   if (schedule.every_ms) return Math.ceil(elapsed / schedule.every_ms);
   const counted = await get(["schedules", schedule.schedule], { query: { since_ms: time }, signal }).catch(nullIfMissing);
-  return counted ? (counted.occurrences_since ?? null) : 0;
+  return counted ? counted.occurrences_since : 0;
 }

@@ -142,7 +142,7 @@ function statisticsNotice(application, statistics) {
     return h("div.notice.forbidden", {}, "This token lacks the scope ", scope, `, ${hidden}`);
   }
   if (hasRecords(statistics)) return null;
-  const text = "No worker has recorded statistics in the last day. Workers do so from version 0.8.0, if their token allows ";
+  const text = "No worker has recorded statistics in the last day. Workers do so if their token allows ";
   return h("p.quiet", {}, text, scope, ".");
 }
 

@@ -22,7 +22,7 @@ DAY_S = 86_400
 NOW_S = 1_800_000_000
 ENOUGH = {"limit": None, "wanted": 5}
 DISK = {"free_bytes": 100 * GIB, "total_bytes": 200 * GIB, "reserve_bytes": 1 << 20, "segment_bytes": 64 << 20}
-MEMBER = {"node_id": "b", "connected": True, "refusal": None, "older_release": False, "clock_ahead_ms": 3}
+MEMBER = {"node_id": "b", "connected": True, "refusal": None, "older_release": False, "clock_ahead_ms": 3, "round_trip_ms": None}
 WELL: dict[str, Any] = {
     "ready": {"reasons": [], "warnings": []},
     "members": [MEMBER],
@@ -220,7 +220,7 @@ def test_an_unreachable_node_and_a_missing_scope_are_reported(node: str, cli: Cl
     [(0.95, 0, 8, "more of the 8 CPUs"), (0.95, 0, 2, "four or more CPUs"), (0.3, 0, 8, None), (0.95, 4, 8, None)],
 )
 def test_frontends_are_suggested_for_a_node_that_is_cpu_bound(share, workers, count, advice):
-    results = list(findings({"cpu": {"busiest_share": share, "workers": workers, "count": count}}))
+    results = list(findings({"cpu": {"busiest_share": share, "workers": workers, "count": count, "throttled_share": 0}}))
     assert len(results) == bool(advice)
     assert all(advice in result.mend and "--workers auto" in result.mend for result in results)
     assert all("Frontends help with produce requests" in result.mend for result in results)

@@ -92,7 +92,7 @@ def test_doctor_and_show_report_members_that_left_on_hung_handlers(cli, client):
     client.group("hung").delete()
 
 
-def test_doctor_warns_of_a_stuck_partition_and_ignores_an_older_leaders_list():
+def test_doctor_warns_of_a_stuck_partition_and_of_no_other_group():
     problem = {"kind": "stuck", "message": "partition 3 of orders has been stuck at offset 17"}
     (finding,) = findings({"groups": [{"group": "billing", "problems": [problem]}, {"group": "listed", "partitions": 1}]})
     assert (finding.state, finding.text) == (WARNING, f"billing: {problem['message']}")

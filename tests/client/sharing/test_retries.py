@@ -207,8 +207,7 @@ async def copy_in_transaction(process, record):
         changes.commit("g", record)
 
 
-@pytest.mark.parametrize("is_leader_older", [False, True])
-async def test_a_hung_handler_can_no_longer_commit(is_leader_older):
+async def test_a_hung_handler_can_no_longer_commit():
     refusals = []
 
     async def handle(record):
@@ -223,15 +222,10 @@ async def test_a_hung_handler_can_no_longer_commit(is_leader_older):
         await trio.sleep(1.8)  # the first call wakes meanwhile
         await copy_in_transaction(ann, record)
 
-    def refuse_a_release(exchange):
-        is_release = b'"holds":"none"' in exchange.body and b'"sequence":""' not in exchange.body
-        return answer(409, {"error": "lease_lost", "member": "ann"}) if is_leader_older and is_release else None
-
     async with simulated() as world:
         await world.create(partitions=1, records=1)
         await world.create("out", 1)
         ann = world.member("ann", "t", handle, handler_timeout=2, **DEAD)
-        ann.link.intercept = refuse_a_release
         await trio.sleep(8)
         assert (len(refusals), len(await messages(world, "out")), ann.has_ended) == (1, 1, False)
 

@@ -1,14 +1,10 @@
 """``consume(share=True)``, one rule at a time, in virtual time."""
 
-import json
-
 import pytest
 import trio
 
 from ayder.client import Client, Conflict, Invalid, Unavailable
-from ayder.client.requests.plans import Reply
-from ayder.client.requests.retry_policy import Call
-from tests.client.fake_cluster import FakeCluster, answer
+from tests.client.fake_cluster import answer
 from tests.client.sharing.simulated import simulated
 from tests.support.three_nodes import hand_over
 
@@ -269,32 +265,6 @@ async def test_an_outage_raises_only_with_an_idle_timeout(idle_timeout):
         assert isinstance(ann.error, Unavailable) if idle_timeout else ann.partitions == BOTH
 
 
-async def test_after_a_rollback_it_handles_nothing_and_says_why(caplog):
-    def as_older_leader(exchange):
-        if "/members/" in exchange.url:
-            return answer(404, {"error": "not_found", "message": "no such endpoint"})
-        if exchange.url.endswith("/broker/commit"):
-            return answer(400, {"error": "invalid_request", "message": "[0].member: unknown field"})
-        message = {"topic": "t", "partition": 0, "offset": 1, "timestamp_ms": 0, "value_b64": ""}
-        page = {"messages": [message], "next_cursor": "c", "truncated": False, "topic_ids": {"t": "1"}}
-        return Reply(200, {}, json.dumps(page).encode())
-
-    async def roll_back(_record):
-        if not world.calls[1:]:
-            ann.link.intercept = as_older_leader
-
-    async with simulated() as world:
-        await world.create(partitions=1, records=1)
-        ann = world.member("ann", "t", roll_back)
-        await trio.sleep(30)
-        assert offsets(ann) == [0]
-        assert "release 0.13.0" in caplog.text
-
-        ann.link.intercept = lambda _exchange: None
-        await trio.sleep(5)
-        assert offsets(ann) == [0, 0]
-
-
 @pytest.mark.parametrize(("status", "code"), [(400, "invalid_request"), (409, "offset_out_of_range")])
 async def test_it_continues_from_the_groups_offsets_if_a_restore_invalidates_its_cursor(status, code):
     errors = [answer(status, {"error": code})]
@@ -306,12 +276,6 @@ async def test_it_continues_from_the_groups_offsets_if_a_restore_invalidates_its
         await world.produce(partitions=1)
         await trio.sleep(1)
         assert (errors, offsets(ann)) == ([], [0, 1])
-
-
-def test_a_heartbeat_tries_the_other_nodes_if_one_lacks_the_route():
-    cluster = FakeCluster(old=answer(404, {"error": "not_found"}), new=answer(200))
-    cluster.run(cluster.policy().execute(Call("PUT", "/", Reply.json, is_new_route=True)))
-    assert cluster.order == "old new"
 
 
 async def test_a_batch_is_committed_only_after_its_handler_and_a_partial_one_moves_with_its_partition():

@@ -1,14 +1,11 @@
 """``kv.NAME`` across new schema versions and across restarts of a pipeline, against a real node."""
 
 import json
-import subprocess
-import sys
 
 import pytest
 
 from ayder.client import Invalid
 from tests.client.sql.lookups import JOIN, Lookup
-from tests.support.releases import released_source
 
 pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("one_duckdb_thread")]
 
@@ -216,25 +213,6 @@ def test_rows_that_were_corrected_do_not_stop_a_pipeline(pipe, caplog):
     pipe.table.put("a", {"v": 6})
     assert restart(pipe, {}) == '{"v":"6"}'
     assert "stays VARCHAR" in caplog.text
-
-
-@pytest.mark.soak
-def test_a_client_that_is_rolled_back_continues_the_pipeline(pipe, ayder_node, tmp_path):
-    write_history(pipe, HISTORIES["renamed"][0])
-    query = f"select s.*, t.a from {pipe.name} s join kv.{pipe.name} t on t._key = 'k1'"
-    program = f"""
-import ayder.client
-assert ayder.client.__file__.startswith({str(tmp_path)!r})
-with ayder.client.Client({ayder_node.url!r}) as client:
-    client.sql_into({query!r}, into={pipe.into.name!r}, group={pipe.name!r}, follow=False)
-"""
-    pipe.ask()
-    pipe.run(query)
-    pipe.ask()
-    subprocess.run([sys.executable, "-c", program], cwd=released_source("0.9.0", tmp_path), check=True)
-    pipe.ask()
-    pipe.run(query)
-    assert pipe.output() == [{"k": "a", "a": 2}] * 3
 
 
 def test_a_new_group_starts_without_types_and_the_source_key_has_none_of_the_table(pipe, ayder):

@@ -220,7 +220,7 @@ def test_a_failed_nested_workflow_keeps_its_results_for_the_outer_one(shop, nest
 
 
 @slow
-def test_a_run_survives_an_upgrade_from_0_9_0_and_a_rollback(shop, ayder_node, tmp_path):
+def test_a_run_survives_an_upgrade_from_0_9_0(shop, ayder_node, tmp_path):
     tasks = shop.tasks
     source = released_source("0.9.0", tmp_path)
     environment = os.environ | {"PYTHONPATH": str(source), "AYDER_URL": ayder_node.url, "AYDER_TOKEN": ayder_node.token}
@@ -235,7 +235,7 @@ def test_a_run_survives_an_upgrade_from_0_9_0_and_a_rollback(shop, ayder_node, t
     shop.pass_days(0, 150)
     ayder_node.skip(150 * DAY)
     tasks.send_event("delivered")
-    drain_old(330)
+    drain(tasks)
     assert [record.text for record in tasks.client.topic(f"{tasks.name}-ran").read()] == ["charge", "thank"]
     assert result.state() == "succeeded"
 

@@ -1,13 +1,11 @@
-"""Runs that real workers of release 0.8.0 have left half done or dead, or share with workers of this release."""
+"""Runs that real workers of release 0.8.0 have left half done or dead."""
 
 import os
 import subprocess
 import sys
-from contextlib import suppress
 
 import pytest
 
-from ayder.client import AyderError
 from tests.client.tasks import release_application
 from tests.client.tasks.workers import dead_reasons, drain
 from tests.support.releases import released_source
@@ -35,11 +33,6 @@ def app(tasks):
     return app
 
 
-def end_delays(tasks):
-    with suppress(AyderError):
-        tasks.queue().run_now(*tasks.queue().list_jobs())
-
-
 def test_old_runs_go_on_under_the_rules_of_this_release(tasks, app, drain_old):
     results = {run: app.order.enqueue(run) for run in ("half done", "dead", "fallback", "own id")}
     results["nested"] = app.outer.enqueue("nested")
@@ -56,18 +49,3 @@ def test_old_runs_go_on_under_the_rules_of_this_release(tasks, app, drain_old):
     refunded, changed = sorted(dead_reasons(tasks))
     assert "has compensated" in refunded
     assert "pay has already run" in changed
-
-
-def test_an_old_worker_leaves_a_wait_alone_and_can_run_a_step(tasks, app, drain_old):
-    result = app.order.enqueue("waiting")
-    drain(tasks)
-    tasks.send_event("paid")
-    end_delays(tasks)
-    drain_old("default")
-
-    end_delays(tasks)
-    drain(tasks, "default")
-    drain_old("mail")
-    drain(tasks)
-    assert [step for _, step in app.ran] == ["pay", "pay", "ship"]
-    assert result.state() == "succeeded"

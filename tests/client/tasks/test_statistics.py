@@ -3,8 +3,6 @@
 import json
 import math
 import random
-import subprocess
-import sys
 import time
 from collections import Counter
 from contextlib import ExitStack
@@ -16,7 +14,6 @@ from ayder.client.kv import Keys
 from ayder.client.requests.retry_policy import RetryPolicy
 from ayder.client.tasks.statistics import Recorder, read_statistics, stored
 from tests.client.tasks.workers import drain
-from tests.support.releases import released_source
 
 HOUR_S = 3600
 NOON = 1_798_632_000
@@ -327,36 +324,3 @@ def test_a_worker_that_loses_a_race_overwrites_nothing(store, requests, monkeypa
     requests.before(b"/transaction", lambda: fast.write_if_due(0))
     slow.write_if_due(0)
     assert {name: figures.outcomes["succeeded"] for name, figures in read(store).tasks.items()} == {"charge": 1, "report": 2}
-
-
-OLD_WORKER = """
-import sys
-from ayder.client import Client
-from ayder.client.tasks import Tasks
-from ayder.client.tasks.inspection.report import status_text
-from ayder.client.tasks.inspection.status import read_status
-from ayder.client.tasks.statistics import Recorder, read_statistics
-
-tasks = Tasks(sys.argv[1], Client(sys.argv[2], token=sys.argv[3]))
-tasks.task(name="charge")(lambda: None)
-recorder = Recorder(tasks.store, ["default"], 1)
-recorder._keys = recorder._writer._keys = tasks.client.kv(recorder._keys.namespace)  # with a longer timeout
-recorder.record("charge", "default", "succeeded", 0, 0)
-recorder.write_if_due(0)
-assert "report" in status_text(read_status(tasks.store, None), 0)
-print(read_statistics(tasks.store).tasks["charge"].outcomes["succeeded"])
-"""
-
-
-@pytest.mark.slow
-def test_this_release_and_0_8_0_count_the_figures_of_both(tasks, store, ayder_node, tmp_path):
-    tasks.deploy()
-    with recorder_of(store, time.time) as recorder:
-        succeed(recorder)
-        recorder.record_not_run("report", "default", "expired", is_postponed=False)
-    line = [sys.executable, "-c", OLD_WORKER, tasks.name, ayder_node.url, ayder_node.token]
-    assert int(subprocess.check_output(line, cwd=released_source("0.8.0", tmp_path))) == 2
-
-    figures = read_statistics(store).tasks
-    assert figures["charge"].outcomes == {"succeeded": 2}
-    assert figures["report"].skipped == {"expired": 1}

@@ -122,13 +122,11 @@ def test_only_a_lack_of_space_drops_a_result(tasks, note, requests, caplog, code
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("known_by", ["field", "text"])  # a node of 0.12.0 sends only the text
-def test_a_result_waits_for_space_on_a_full_disk(tasks, note, requests, calls, monkeypatch, known_by):
+def test_a_result_waits_for_space_on_a_full_disk(tasks, note, requests, calls, monkeypatch):
     monkeypatch.setattr("ayder.client.tasks.reporting.SPACE_RETRY_S", 0.01)
     result = note.enqueue(1)
     full = DiskAdmission(0).error(is_own_disk_full=True)
-    message, details = ("refused", full.details) if known_by == "field" else (full.message, {})
-    requests.fail(b"/transaction", Unavailable(message, code=full.code.wire, details=details), times=3)
+    requests.fail(b"/transaction", Unavailable("refused", code=full.code.wire, details=full.details), times=3)
     drain(tasks)
     assert result.state() == "succeeded"
     assert calls == [1]

@@ -145,8 +145,7 @@ def test_a_field_is_stored_under_its_alias_and_read_from_either_name_or_both(ext
     model = model_of({"extra": extra}, user_id=stored_as("userId"))
     value = model(user_id=1)
     assert as_bytes(value) == as_bytes(value) == b'{"userId":1}'
-    (warning,) = caplog.messages
-    assert "older than 0.6.0" in warning
+    assert not caplog.messages
     for stored in ({"userId": 1}, {"user_id": 1}, {"user_id": 1, "userId": 1}):
         assert read_back(stored, model) == value
 
@@ -155,7 +154,7 @@ def test_a_field_is_stored_under_its_alias_and_read_from_either_name_or_both(ext
     "field",
     [pydantic.Field(alias="b"), pydantic.Field(serialization_alias="b", validation_alias=pydantic.AliasChoices("a", "b"))],
 )
-def test_an_alias_that_older_clients_read_gets_no_warning(field, caplog):
+def test_a_field_is_stored_under_an_alias_that_it_is_also_read_from(field, caplog):
     assert as_bytes(model_of(a=(int, field))(b=1)) == b'{"b":1}'
     assert not caplog.messages
 

@@ -48,7 +48,7 @@ function failing(errors) {
 
 const errors = (count, type = Error) => range(count).map((number) => new type(`failure ${number + 1}`));
 
-/** Return a client whose reads lose the parameter `paused`, which a node of 0.13.0 ignores. */
+/** Return a client whose reads lose the parameter `paused`, as if it had no room for the partition. */
 function withoutPausing() {
   return throughProxy((url, pass) => pass(url.replace(/paused=[^&]*&/, "").replace("=5000", "=100")));
 }

@@ -161,6 +161,24 @@ export async function largeIntegersKeepTheirDigits() {
   assert.deepEqual((await client.kv(topic).get("k")).json(), parsed);
 }
 
+export async function aNodeThatIsMoreThanOneReleaseAwayIsNoticed() {
+  await create();
+  const own = (await client.request("GET", "/ready")).headers["ayder-release"];
+  const at = (distance) =>
+    throughProxy(async (url, pass) => {
+      const reply = await pass();
+      return { ...reply, headers: { ...reply.headers, "ayder-release": `0.${Number(own.split(".")[1]) + distance}.0` } };
+    });
+  for (const distance of [-1, 1]) await (await at(distance)).request("GET", "/ready");
+  assert.deepEqual(warnings, []);
+
+  const old = await at(-2);
+  await assert.rejects(old.request("GET", "/ready"), { code: "not_supported", outcome: "not_applied" });
+  await assert.rejects(old.publish(topic, "a"), { code: "not_supported", outcome: "unknown" });
+  await (await at(2)).request("GET", "/ready");
+  assert.ok(wasWarned("does not support this client"));
+}
+
 export async function aWarningOfTheNodeIsPassedOnOnce() {
   const warned = await throughProxy(() => ({ status: 200, body: '{"offset":0,"warning":"look"}' }));
   for (const value of "ab") await warned.publish(topic, value);

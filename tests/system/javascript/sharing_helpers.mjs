@@ -3,7 +3,6 @@ import { api, client, range, throughProxy, topic, until } from "./scenario_helpe
 
 export const NEVER_MS = 600_000;
 const QUICK_HEARTBEATS = { next_ms: 50 };
-export const NO_ROUTE = { status: 404, body: '{"error":"not_found","message":"no such endpoint"}' };
 export const group = `group-${topic}`;
 
 export const refusal = (status, error, details = {}) => ({ status, body: JSON.stringify({ error, message: error, ...details }) });

@@ -2,9 +2,9 @@
 import assert from "node:assert/strict";
 import { setTimeout as sleep } from "node:timers/promises";
 import { connect } from "ayder";
-import { PATIENT, api, client, create, deferred, fill, onWarning, range, startProxy } from "./scenario_helpers.mjs";
+import { api, client, create, deferred, fill, range, startProxy } from "./scenario_helpers.mjs";
 import { throughProxy, topic, until, warnings, wasWarned } from "./scenario_helpers.mjs";
-import { NEVER_MS, NO_ROUTE, Running, block, changed, commitInTransaction, fillEach, group } from "./sharing_helpers.mjs";
+import { NEVER_MS, Running, block, changed, commitInTransaction, fillEach, group } from "./sharing_helpers.mjs";
 import { intercepting, members, quick, refusal, unread } from "./sharing_helpers.mjs";
 
 // -- Dividing the partitions -------------------------------------------------------------------------------------------------
@@ -182,13 +182,9 @@ export async function aNewGroupIsNotToldOfOlderDeletions() {
 
 export async function aRecordThatIsSentAfterOnRebalanceIsNotSkipped() {
   await create();
-  const older = await throughProxy((url, pass) => (url.includes("/start") ? NO_ROUTE : pass(url.replace("=5000", "=100"))));
-  for (const via of [quick, older]) {
-    await fill(["old"]);
-    const onRebalance = (gained) => gained.length > 0 && fill(["new"]);
-    assert.deepEqual(await new Running({ via, start: "latest", onRebalance }).stopAfter(1), ["new"]);
-    await api("DELETE", `/broker/groups/${group}`);
-  }
+  await fill(["old"]);
+  const onRebalance = (gained) => gained.length > 0 && fill(["new"]);
+  assert.deepEqual(await new Running({ start: "latest", onRebalance }).stopAfter(1), ["new"]);
   assert.deepEqual(warnings, []);
 }
 
@@ -310,27 +306,6 @@ export async function aFormerOwnersTransactionIsRejectedAndItsRecordComesAgain()
   assert.deepEqual(attempts, ["a", "b", "b"]);
   assert.ok(wasWarned("will continue from"));
   assert.ok(!wasWarned("the handler failed"));
-}
-
-export async function afterAnOlderNodeHasRejectedATransactionNothingIsReadWithoutAHeartbeat() {
-  await create();
-  await fill(["a"]);
-  const parameter = "operations[0].commit.member";
-  const unknownField = refusal(400, "invalid_request", { parameter, message: `${parameter}: unknown field` });
-  let [attempts, isOld] = [0, false];
-  function transaction(pass) {
-    attempts += 1;
-    isOld = attempts === 1;
-    return isOld ? unknownField : pass();
-  }
-  let refusedBeats = 0;
-  const heartbeat = (pass) => (isOld && ++refusedBeats ? NO_ROUTE : pass());
-  const via = await intercepting({ transaction, heartbeat });
-  const consumer = new Running({ via, handle: (record) => commitInTransaction(record, via) });
-  await until(() => refusedBeats >= 3);
-  assert.equal(attempts, 1);
-  isOld = false;
-  assert.deepEqual(await consumer.stopAfter(1), ["a"]);
 }
 
 export async function aConsumerThatCommitsInTransactionsGoesOnIfOneOfItsTopicsIsDeleted() {
@@ -472,28 +447,6 @@ export async function aMemberWaitsWhileItsTokenHasTooManyMembers() {
   const full = { ...refusal(503, "overloaded", { message: "max_members_per_token" }), headers: { "retry-after": "5" } };
   const heartbeat = (pass) => (wasWarned("max_members_per_token") ? pass() : full);
   assert.deepEqual(await new Running({ via: await intercepting({ heartbeat }) }).stopAfter(1), ["a"]);
-}
-
-export async function aNodeWithoutTheRouteIsPassedOver() {
-  await create();
-  await fill(["a"]);
-  const older = await startProxy((url, pass) => (url.includes("/members/") ? NO_ROUTE : pass()));
-  const via = connect({ ...PATIENT, onWarning, urls: [older, process.env.AYDER_URL] });
-  assert.deepEqual(await new Running({ via }).stopAfter(1), ["a"]);
-  assert.deepEqual(await members(), []);
-  assert.deepEqual(warnings, []);
-}
-
-export async function withoutTheRouteAMemberWaitsAndReadsNothing() {
-  await create();
-  await fill(["a"]);
-  let [beats, reads] = [0, 0];
-  const heartbeat = (pass) => (++beats <= 2 ? NO_ROUTE : pass());
-  const read = (pass) => (beats <= 2 ? void (reads += 1) : pass());
-  assert.deepEqual(await new Running({ via: await intercepting({ heartbeat, read }) }).stopAfter(1), ["a"]);
-  assert.equal(reads, 0);
-  assert.equal(warnings.length, 1);
-  assert.match(warnings[0], /needs release 0\.13\.0/);
 }
 
 export async function aPageThatIgnoresTheAssignmentIsDropped() {

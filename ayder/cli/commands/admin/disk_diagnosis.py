@@ -34,7 +34,7 @@ def waits_for_space(queue: Mapping[str, Any]) -> _Results:
             continue
         text = f"the queue of {queue['group']} on {queue['topic']} waits for disk space"
         fix = f"free some, or try again with `ayder queue resume {arguments}`"
-        if failure := problem.get("doubtful_failure"):  # missing before release 0.14.0
+        if failure := problem.get("doubtful_failure"):
             description, advice = _describe_failure(failure, arguments)
             text += f"; {description}"
             fix += f". {advice}"

@@ -119,7 +119,7 @@ def _inspect_node(options: Options) -> dict[str, Any]:
         data["archive_keeps_versions"] = data["nodes"].get("archive_keeps_versions", False)  # only the leader knows
         data["nodes"] = data["nodes"]["nodes"]
     about: dict[str, Any] = data.pop("checkup", {})
-    if "member_reports" in about:  # missing before release 0.12.0
+    if "member_reports" in about:
         data["reports"] = [about, *about["member_reports"]]
     return data | about | _sync_times(data.get("history"))
 

@@ -47,7 +47,7 @@ def token_rates(before: TokenSample, now: TokenSample) -> list[dict[str, Any]]:
             for counter in ("requests", "forwarded", "rejections"):
                 totals[name][counter] += counts[counter] - (0 if has_restarted else earlier.get(counter, 0))
             for gauge in _GAUGES:
-                totals[name][gauge] += counts.get(gauge, 0)  # release 0.12.0 does not count queries
+                totals[name][gauge] += counts[gauge]
 
     seconds = now.taken_at - before.taken_at
     rates: list[dict[str, Any]] = [

@@ -29,7 +29,7 @@ def is_periodic_run(job: Document) -> bool:
 
 
 def current_run(store: Store, schedule: Mapping[str, Any], runs: Iterable[Document]) -> Document | None:
-    """Describe the oldest of a task's runs. Its ``occurrences_since`` is ``None`` if the node cannot count them."""
+    """Describe the oldest of a task's runs."""
     last_ms = schedule["last_at_ms"] or 0
     run = min(runs, key=lambda job: _started_ms(job, last_ms), default=None)
     if run is None:
@@ -49,7 +49,7 @@ def _started_ms(job: Document, last_occurrence_ms: int) -> int:
     return max(sent_ms, received_ms)
 
 
-def _occurrences_since(store: Store, schedule: Mapping[str, Any], since_ms: int) -> int | None:
+def _occurrences_since(store: Store, schedule: Mapping[str, Any], since_ms: int) -> int:
     elapsed_ms: int = (schedule["last_at_ms"] or 0) - since_ms
     if elapsed_ms <= 0:
         return 0
@@ -59,5 +59,5 @@ def _occurrences_since(store: Store, schedule: Mapping[str, Any], since_ms: int)
         response = store.client.api("GET", f"/schedules/{schedule['schedule']}", parameters={"since_ms": since_ms})
     except NotFound:  # a deployment has just removed it
         return 0
-    count: int | None = response.json().get("occurrences_since")
+    count: int = response.json()["occurrences_since"]
     return count

@@ -117,7 +117,7 @@ def _periodic_problems(periodic: Sequence[Document]) -> Iterator[Document]:
             yield {"kind": "cannot_fire", "task": task, "message": f"periodic task {task} cannot fire: {item['problem']}"}
 
         current = item["current_run"]
-        if current and (current["occurrences_since"] or 0) >= OVERRUN_OCCURRENCES:
+        if current and current["occurrences_since"] >= OVERRUN_OCCURRENCES:
             occurrences = f"at least {current['occurrences_since']:,} more occurrences"
             message = f"periodic task {task} has not finished job {current['job']} after {occurrences}"
             yield {"kind": "periodic_overrun", "task": task, "message": message}

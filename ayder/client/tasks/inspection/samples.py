@@ -33,8 +33,6 @@ class Sample:
     """The number of jobs, including those of tasks that are not wanted."""
     is_partial: bool = False
     is_forbidden: bool = False
-    lacks_newest: bool = False
-    """Whether the newest dead jobs are missing, because nodes before 0.9.0 list the oldest first."""
 
 
 def read_samples(store: Store, queue: str, info: Mapping[str, Any], task: str | None) -> list[Sample]:
@@ -84,7 +82,6 @@ def _list(store: Store, sample: Sample, max_pages: int) -> list[Document]:
         if cursor is None:
             return jobs
     sample.is_partial = True
-    sample.lacks_newest = is_dead and not page.get("newest_first")
     return jobs
 
 

@@ -148,16 +148,10 @@ def _notes(status: Document) -> Iterator[str]:
         for problem in queue["problems"]:
             if problem["kind"] == RETAINING:
                 yield f"queue {queue['queue']}: {problem['message']}"
-    for periodic in status["periodic"]:
-        run = periodic["current_run"]
-        if run and run["occurrences_since"] is None:
-            yield f"a run of {periodic['task']} has outlasted an occurrence, but only nodes from 0.9.0 can count how many"
 
 
 def _partial_note(store: Store, sample: Sample) -> str:
     jobs = f"the {sample.state} jobs of queue {sample.queue}"
     if sample.is_forbidden:
         return f"{jobs} were not examined, because the token lacks read:{store.name}.*"
-    if sample.lacks_newest:
-        return f"only the oldest {sample.examined:,} of {jobs} were examined, because the node is older than 0.9.0"
     return f"only {sample.examined:,} of {jobs} were examined"

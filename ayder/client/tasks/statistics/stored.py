@@ -49,10 +49,7 @@ def namespace_of(application: str) -> str:
 
 
 def hour_key(start_ms: int, task: str) -> str:
-    """Return the key of a task's figures. It is a time in the hour's first second, so that readers of 0.8.0 add it up too.
-
-    Workers of 0.8.0 write all tasks under the start itself. That key is avoided, because they drop fields that they do not know.
-    """
+    """Return the key of a task's figures. It is a time in the hour's first second, which spreads the tasks over several keys."""
     offset_ms = 1 + zlib.crc32(task.encode(errors="surrogatepass")) % KEYS_PER_HOUR
     return f"{HOUR_PREFIX}{start_ms + offset_ms}"
 

@@ -1,0 +1,34 @@
+"""Checks a node's release, which its responses name in the header ``Ayder-Release``.
+
+A client works with the nodes of its own release, of the previous one and of the next. Release 0.14.0 does not send the header, so
+a response without it passes, and the callers whose parameters an even older node would ignore still look for that themselves.
+"""
+
+from __future__ import annotations
+
+import logging
+import re
+from functools import lru_cache
+from typing import Final
+
+from ayder import __version__
+
+_MINOR: Final = re.compile(r"0\.(\d{1,4})\.")
+_OWN_MINOR: Final = int(__version__.split(".")[1])
+
+logger = logging.getLogger("ayder.client")
+
+
+@lru_cache(64)
+def release_problem(node: str, release: str) -> str | None:
+    """Return why the responses of a node cannot be used, or ``None``.
+
+    A node that is too new only causes a warning, once, because it rejects any request that it no longer understands.
+    """
+    match = _MINOR.match(release)
+    distance = int(match[1]) - _OWN_MINOR if match else 0
+    if distance < -1:
+        return f"{node} runs release {release}, which is too old for this client of {__version__}; upgrade the nodes"
+    if distance > 1:
+        logger.warning("%s runs release %s, which does not support this client of %s; upgrade it", node, release, __version__)
+    return None
