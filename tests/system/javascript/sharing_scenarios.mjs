@@ -2,7 +2,7 @@
 import assert from "node:assert/strict";
 import { setTimeout as sleep } from "node:timers/promises";
 import { connect } from "ayder";
-import { api, client, create, deferred, fill, range, startProxy } from "./scenario_helpers.mjs";
+import { api, client, create, deferred, fill, range } from "./scenario_helpers.mjs";
 import { throughProxy, topic, until, warnings, wasWarned } from "./scenario_helpers.mjs";
 import { NEVER_MS, Running, block, changed, commitInTransaction, fillEach, group } from "./sharing_helpers.mjs";
 import { intercepting, members, quick, refusal, unread } from "./sharing_helpers.mjs";
