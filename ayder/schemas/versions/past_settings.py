@@ -7,8 +7,6 @@ the records that were written under them (``history.py``). *Log time* is the tim
      [40, ["orders", 0, "json", "none"]]]          it then had this setting until time 40 (version 0 means the latest)
 
 The entry for the time before the first schema is optional. It repeats the first setting, with a fifth element that is true.
-This form keeps the list readable by release 0.5.0, which ignores that element. That release then applies the first setting to
-the earliest records, as it would without the entry.
 """
 
 from __future__ import annotations

@@ -38,7 +38,7 @@ class SchemaContent(msgspec.Struct, array_like=True, frozen=True):
 
 
 class StoredContent(SchemaContent, array_like=True, frozen=True):
-    """A version as it is stored. The time is kept here, because release 0.4.0 would drop it when it rewrites the index."""
+    """A version as it is stored, with the log time of its registration."""
 
     registered_ms: int = 0
 

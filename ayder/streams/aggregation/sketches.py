@@ -58,7 +58,6 @@ class DistinctSketch(msgspec.Struct, gc=False):
     The estimator needs no bias tables. See Ertl, "New cardinality estimation algorithms for HyperLogLog sketches" (2017).
     """
 
-    """Converts a string to the form in which it is compared, so that two spellings of one time are equal."""
     exact: dict[Any, Any] | None = None
     """Maps the form in which each value is compared to the value as it was written."""
     exact_bytes: int = 0

@@ -11,6 +11,7 @@ read.
 * ``late_records`` copies the records that the watermark has passed, and ``time_warnings`` explains why they were late.
 * ``erasure_fence`` stops a query before it would write erased data, and ``memory_guard`` before it would exhaust the node's
   memory.
+* ``migration`` converts what earlier releases have stored.
 * ``missing_fields`` warns of the fields that later versions of a schema lack.
 
 In names and in the HTTP API, a continuous query is called a *stream*. Its *table* is the KV namespace to which it writes rows.

@@ -12,6 +12,7 @@ under the old key must be deleted.
 from __future__ import annotations
 
 from collections.abc import Iterator
+from typing import Any
 
 from ayder.streams.aggregation.grouping import Group
 from ayder.streams.aggregation.json_rows import group_row, stored_text_of
@@ -41,11 +42,11 @@ class GroupRows:
             if group.end_ms is not None and self._writes_final_results:
                 # Windows close in the order of their ends, so their last millisecond keeps the output in time order.
                 timestamp_ms = row_timestamp(group.end_ms - 1)
-            topic_key = key_of(self._key_parts(group)).encode()
+            topic_key = key_of(self._key_parts(group.values)).encode()
             effects.rows.append(OutRow(topic_key, row, timestamp_ms=timestamp_ms))
 
         if self._has_table:
-            table_key = self._table_key(group)
+            table_key = self.table_key(group.values, group.start_ms)
             if self._has_sessions:
                 old_key = self._session_keys.get(group.number)
                 if old_key is not None and old_key != table_key:
@@ -63,7 +64,7 @@ class GroupRows:
     def track(self, group: Group) -> None:
         """Start tracking the table key of a group that was loaded from the stored state."""
         if self._has_table and self._has_sessions:
-            self._session_keys[group.number] = self._table_key(group)
+            self._session_keys[group.number] = self.table_key(group.values, group.start_ms)
 
     def forget(self, group: Group) -> None:
         """Stop tracking the table key of a group whose window has closed. Its row stays in the table."""
@@ -73,21 +74,22 @@ class GroupRows:
         """Free the keys incrementally, yielding where the caller may pause."""
         return clear_incrementally(self._session_keys)
 
-    def _key_parts(self, group: Group) -> list[str]:
-        fields = zip(self._group_names, group.values, strict=True)
+    def _key_parts(self, values: tuple[Any, ...]) -> list[str]:
+        fields = zip(self._group_names, values, strict=True)
         return [f"{name}={stored_text_of(value)}" for name, value in fields]
 
-    def _table_key(self, group: Group) -> bytes:
-        parts = self._key_parts(group)
-        if "null" in group.values:
+    def table_key(self, values: tuple[Any, ...], start_ms: int | None) -> bytes:
+        """Return the table key of the group with these key values, in the window that has this start."""
+        parts = self._key_parts(values)
+        if "null" in values:
             # Quote the string "null", or its group would share a row with the group of records that lack the field.
-            for index, value in enumerate(group.values):
+            for index, value in enumerate(values):
                 if value == "null":
                     parts[index] = f'{self._group_names[index]}="null"'
 
         text = key_of(parts)
-        if group.start_ms is not None:
+        if start_ms is not None:
             if text:  # it is empty if the query groups only by window
                 text += "@"
-            text += str(group.start_ms)
+            text += str(start_ms)
         return truncate_key(text.encode())

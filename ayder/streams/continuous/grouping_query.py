@@ -376,7 +376,7 @@ class GroupingQuery(QueryOperator):
 
     # -- stored state -----------------------------------------------------------------------------------------------
     def step_metadata(self) -> Any:
-        return (self.counters.dump(), self.watermark.dump(self._stored_rules), self._grouping.counts)
+        return (self.counters.dump(), self.watermark.dump(), self._grouping.counts)
 
     def load(self, number: int, state: bytes) -> None:
         group = self._state.load(number, state)

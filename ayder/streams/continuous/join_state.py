@@ -1,11 +1,8 @@
 """The stored form of a continuous join: one entry for each *event*, which is a record that waits for a match, and the metadata.
 
-An event is stored as ``(side, join key, event time, offset, body, matched, partition)``. Releases before 0.5.0 stored
-no partition.
-
-An event must also include its record's key, so that it can be deleted when that key is erased. The key cannot have a field of its
-own: during an upgrade, a node of release 0.1.0 may take over the query, and it accepts only events with exactly six fields. So
-the key is encoded as decimal places of the offset. That is harmless, because 0.1.0 uses offsets only to order events.
+An event is stored as ``(side, join key, event time, offset, body, matched, partition)``. It also includes its record's key, so
+that it can be deleted when that key is erased. The key is encoded as decimal places of the offset. Events that releases before
+0.5.0 stored have no partition, and those of 0.1.0 no key.
 
 The decimal places are a 1, so that even an empty key has one, and then three digits for each byte. For example, offset 42 with
 the key ``b"ab"`` (bytes 97 and 98) is stored as ``42.1097098``.

@@ -1,8 +1,8 @@
-"""Stops a continuous query before it drops or misreads records that were written with another version of its schema.
+"""Stops a continuous query before it reads records whose version of the schema lacks a field that it needs.
 
 The *reader* is the schema version that the query was created with, and a record's *writer* is the version that it was written
-with. The query fails, without committing a record, if the writer lacks a field that the query needs. For example, the
-query sums ``total``, and version 2 has removed that field.
+with. The query fails, without committing a record, if the writer lacks a field that the query needs. For example, the query sums
+``total``, and version 2 has removed that field.
 
 Resuming the query *accepts* the versions that existed when it stopped. Their highest id is part of the error message, which is
 stored as the query's ``reason``. A field that an accepted version lacks no longer stops the query, but

@@ -9,7 +9,8 @@ import trio
 import trio.testing
 
 from ayder.kv.commands import namespace_prefix
-from ayder.streams.continuous.steps import table_key_of_fields
+from ayder.streams.continuous import copying_query
+from ayder.streams.continuous.steps import key_of, table_key_of_fields, truncate_key
 from tests.streams.erased_keys import frequent_polling  # noqa: F401  (a fixture)
 from tests.streams.stream_requests import put, put_stored, suspended, until_read
 from tests.support.lives import node_on_disk
@@ -17,6 +18,12 @@ from tests.support.soak import in_soak
 from tests.support.waiting import until
 
 LONG = "https://shop.example/" + "b" * 1000
+
+
+def write_keys_by_rules(monkeypatch, rules):
+    """Make queries cut off long keys of several fields, if a release with these rules did."""
+    if rules < 6:
+        monkeypatch.setattr(copying_query, "table_key_of_fields", lambda fields: truncate_key(key_of(fields).encode()))
 
 
 def emails(client, table="users"):
@@ -30,7 +37,8 @@ def emails(client, table="users"):
     ("key_fields", "selected", "rules"),
     [(["id"], ["email"], 5), (["page", "id"], ["email"], 6), (["page", "id"], None, 5), (["id", "page"], ["id", "email"], 5)],
 )
-async def test_only_the_row_of_the_erased_key_is_deleted(prefix, key_fields, selected, rules, tmp_path):
+async def test_only_the_row_of_the_erased_key_is_deleted(prefix, key_fields, selected, rules, tmp_path, monkeypatch):
+    write_keys_by_rules(monkeypatch, rules)
     async with node_on_disk(tmp_path) as client:
         for name in ("ann", "bob"):
             line = {"key": prefix + name, "json": {"id": prefix + name, "page": LONG, "email": f"{name}@"}}
@@ -87,7 +95,8 @@ async def produce_users(client, lengths):
 
 @pytest.mark.slow
 @pytest.mark.parametrize(("rules", "selection"), [cell if cell in SAMPLE else in_soak(*cell) for cell in CELLS])
-async def test_an_erasure_is_done_only_if_no_row_of_the_key_remains(rules, selection, tmp_path):
+async def test_an_erasure_is_done_only_if_no_row_of_the_key_remains(rules, selection, tmp_path, monkeypatch):
+    write_keys_by_rules(monkeypatch, rules)
     selected = SELECTIONS[selection]
     async with node_on_disk(tmp_path) as client:
         keys = await produce_users(client, KEY_LENGTHS)
@@ -128,7 +137,8 @@ OLD_QUERY = {
 
 
 @pytest.mark.slow
-async def test_an_incomplete_erasure_stays_so_and_succeeds_when_repeated_as_advised(tmp_path):
+async def test_an_incomplete_erasure_stays_so_and_succeeds_when_repeated_as_advised(tmp_path, monkeypatch):
+    write_keys_by_rules(monkeypatch, 5)
     async with node_on_disk(tmp_path) as client:
         keys = await produce_users(client, [3])
         await put_stored(client, "q", OLD_QUERY)
@@ -143,6 +153,7 @@ async def test_an_incomplete_erasure_stays_so_and_succeeds_when_repeated_as_advi
 
         for key in (await client.get("/kv/users"))["items"]:
             await client.call("DELETE", f"/kv/users/{quote(key['key'], safe='')}", ok=200)
+        monkeypatch.setattr(copying_query, "table_key_of_fields", table_key_of_fields)
         await put(client, "q", {**OLD_QUERY, "rules": 8})
         await until_read(client, "q")
         _, status = await erase_and_wait(client, keys)

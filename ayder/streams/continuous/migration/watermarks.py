@@ -1,0 +1,60 @@
+"""Converts the watermark in the metadata of a step between the forms by source and by partition.
+
+Both forms have three items, of which the last is the watermark itself::
+
+    by partition:  (MessagePack list of [[source, partition], highest time], time of the last event, watermark)
+    by source:     (highest time of each source, time of each source's last event, watermark)
+
+Release 0.14.0 loads only the form by source for a query of rules 1 or 2, so that is what such a query stores below feature
+level 9. Until then, each new task starts with all partitions of a source at the time of the furthest, as that release does.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from operator import itemgetter
+from typing import Any
+
+import msgspec
+
+from ayder.model.commands import LEVEL_9
+from ayder.streams.continuous.spec import StreamJoin, StreamQuery, sources_of
+from ayder.streams.continuous.state_codec import unpack
+
+
+def metadata_to_load(metadata: Any, partitions: Iterable[tuple[int, int]]) -> Any:
+    """Return stored metadata with its watermark by partition. ``partitions`` has the source and number of each input."""
+    counters, watermark, *rest = metadata
+    if not _is_by_source(watermark):
+        return metadata
+    times, last_events_ms, watermark_ms = watermark
+    newest = [((source, number), times[source]) for source, number in partitions if times[source] is not None]
+    return (counters, (msgspec.msgpack.encode(newest), max(last_events_ms), watermark_ms), *rest)
+
+
+def metadata_to_store(metadata: Any, spec: StreamQuery | StreamJoin, level: int) -> Any:
+    """Return an operator's metadata in the form that every member at this feature level can load."""
+    counters, watermark, *rest = metadata
+    has_no_watermark = watermark[0] is None  # a table of the latest records
+    if spec.rules_version > 2 or level >= LEVEL_9 or has_no_watermark:
+        return metadata
+    encoded, last_event_ms, watermark_ms = watermark
+    newest = msgspec.msgpack.decode(encoded)
+    times: list[int | None] = [None] * len(sources_of(spec))
+    for (source, _number), time_ms in sorted(newest, key=itemgetter(1)):  # the highest time of a source comes last
+        times[source] = time_ms
+    return (counters, (tuple(times), (last_event_ms,) * len(times), watermark_ms), *rest)
+
+
+def highest_time_ms(metadata: bytes) -> int:
+    """Return the highest event time in the stored metadata of either form, or 0 if there is none."""
+    if not metadata:
+        return 0
+    _counters, watermark, *_ = unpack(metadata)
+    if _is_by_source(watermark):
+        return max([time_ms or 0 for time_ms in watermark[0]])
+    return max([time_ms for _partition, time_ms in msgspec.msgpack.decode(watermark[0])], default=0)
+
+
+def _is_by_source(watermark: Any) -> bool:
+    return type(watermark[0]) is tuple
