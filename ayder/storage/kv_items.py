@@ -146,7 +146,7 @@ def item_value(item: bytes) -> bytes:
 
 def verify_item(key: bytes, item: bytes) -> None:
     if len(item) < ITEM_HEADER_BYTES or _checksum(key, item[CHECKSUM_BYTES:]) != int.from_bytes(item[:CHECKSUM_BYTES], "little"):
-        raise KvDamaged(f"the item of key {key!r} fails its checksum")
+        raise KvDamaged("an item fails its checksum")  # the message is logged, so it must not name the key
 
 
 def encode_change(change: Change) -> bytes:

@@ -1,8 +1,9 @@
-"""Describes requests and responses for an ASGI server's access log, without credentials (guarantee H-11).
+"""Describes requests and responses for an ASGI server's access log, without credentials (guarantee H-11) or keys.
 
 The log's format may name any part of a request, so secrets are removed from all of them: a webhook's secret from the path,
 tickets and signatures from the query, and tokens from the headers. A webhook's sender may put its secret into any parameter or
-header, so only a few well-known headers of such a request are kept.
+header, so only a few well-known headers of such a request are kept. The keys of records and of the KV store are often personal
+data, and no erasure reaches a log, so they are removed too.
 """
 
 from __future__ import annotations
@@ -18,6 +19,7 @@ from ayder.http.messages import Request, Response
 
 _OMITTED: Final = b"..."
 _SECRET_NAME: Final = re.compile(rb"auth|api.?key|cookie|credential|password|secret|signature|ticket|token", re.IGNORECASE)
+_KEY_PARAMETERS: Final = frozenset({b"after", b"after_b64", b"key", b"key_prefix", b"prefix"})
 _URL_HEADER: Final = re.compile(rb"referer|location|ur[il]$")
 _WEBHOOK_HEADERS: Final = frozenset(
     b"content-length content-type forwarded host referer traceparent user-agent x-forwarded-for x-real-ip x-request-id".split()
@@ -98,10 +100,11 @@ def _without_secrets(url: bytes) -> bytes:
 
 
 def _logged_parameter(parameter: bytes) -> bytes:
-    """Omit a parameter's value if it is a secret, or holds a ticket, as when a client appends one with a second ``?``."""
+    """Omit a parameter's value if it is a secret or a key, or holds a ticket, as when one is appended with a second ``?``."""
     name = parameter.partition(b"=")[0]
-    is_secret = _SECRET_NAME.search(unquote_to_bytes(name)) or b"ticket=" in unquote_to_bytes(parameter)
-    return name + b"=" + _OMITTED if is_secret else parameter
+    decoded_name = unquote_to_bytes(name)
+    is_secret = _SECRET_NAME.search(decoded_name) or b"ticket=" in unquote_to_bytes(parameter)
+    return name + b"=" + _OMITTED if is_secret or decoded_name in _KEY_PARAMETERS else parameter
 
 
 def _is_webhook(path: bytes) -> bool:

@@ -77,7 +77,7 @@ async def test_the_access_log_covers_both_protocols(caplog):
     webhook, malformed, stream = [re.sub(r"^127.0.0.1:\d+ ", "", line) for line in messages(caplog, ACCESS_LOGGER.name)]
     assert webhook == "http POST /hooks/shop/... 1.1 200 3 curl"
     assert malformed.startswith("http - - 1.1 400 ")
-    assert stream == "http GET /ticks?key=a&ticket=... 2 200 - -"
+    assert stream == "http GET /ticks?key=...&ticket=... 2 200 - -"
 
 
 async def test_inside_middleware_the_log_has_no_secret_and_a_connection_no_limit_of_requests(caplog):
@@ -100,6 +100,12 @@ async def test_inside_middleware_the_log_has_no_secret_and_a_connection_no_limit
         (b"/x?%74icket=SECRET&ticket=SECRET", {}),
         (b"/x?a=b?ticket=SECRET", {}),
         (b"/?X-Amz-Signature=SECRET", {}),
+        (b"/kv/app/SECRET?cas=1", {}),
+        (b"http://a//%6bv/app%2FSECRET", {}),
+        (b"/kv//SECRET/a", {}),
+        (b"/kv/SECRET@example.com", {}),
+        (b"/kv/app?prefix=SECRET&after=SECRET&after_b64=SECRET&watch=1", {}),
+        (b"/broker/topics/t/records?key=SECRET&key_%70refix=SECRET", {b"referer": b"https://a/kv/app/SECRET"}),
         (b"/", {b"authorization": b"SECRET", b"cookie": b"SECRET", b"x-amz-security-token": b"SECRET"}),
         (b"/", {b"referer": b"https://a/x?ticket=SECRET", b"x-original-uri": b"/hooks/a/SECRET"}),
         (b"/hooks/%0a%1b/x\xff", {b"user-agent": b"\x9b"}),
