@@ -1,9 +1,9 @@
-"""Reports the keys, deletions, events and order that a hook has lost.
+"""Reports the keys, deletions and order that a hook has lost.
 
 A hook cannot reject an event for such a loss: some senders never retry, and others stop at the first error. So it counts the
 loss in its status, and warns of the first one of each kind. A hook that loses nothing has no warning, whatever its settings.
 
-Two kinds are found by comparing a record with recent ones. Only digests of those are kept, and only a limited number.
+Reordering is found by comparing a record with recent ones. Only digests of their keys are kept, and only a limited number.
 """
 
 from __future__ import annotations
@@ -21,7 +21,7 @@ from ayder.http.bounded_cache import BoundedCache
 logger = logging.getLogger("ayder.webhooks")
 
 _REMEMBERED: Final = 1024
-"""The number of recent event ids, or of keys with unaccepted records, that one hook remembers."""
+"""The number of keys with unaccepted records that one hook remembers."""
 _REMEMBERED_OF_KEY: Final = 16
 
 

@@ -112,16 +112,17 @@ async def test_only_the_listed_headers_are_stored(tmp_path, toml):
         assert (await records(node.client, "url"))[0]["headers"] == kept
 
 
-async def test_a_secret_url_deduplicates_cloud_events_by_source_and_id(tmp_path, toml):
+async def test_a_secret_url_deduplicates_cloud_events_by_source_id_and_data(tmp_path, toml):
     structured = {"content-type": "application/cloudevents+json; charset=utf-8"}
     async with configured(tmp_path, toml) as node:
         for body, headers, duplicate in (
             (b"1", {}, False),
             (b"1", {}, False),
             (b"1", {"ce-source": "/a", "ce-id": "b1"}, False),
-            (b"2", {"ce-source": "/a", "ce-id": "b1"}, True),
+            (b"1", {"ce-source": "/a", "ce-id": "b1"}, True),
+            (b"2", {"ce-source": "/a", "ce-id": "b1"}, False),
             (b"1", {"ce-source": "/ab", "ce-id": "1"}, False),
-            (b'{"source":"/a","id":"b1"}', structured, True),
+            (b'{"source":"/a","id":"b1","data":1}', structured, True),
             (b"[" * 100_000, structured, False),
         ):
             assert (await send(node.client, f"/hooks/url/{URL_SECRET}", body, headers)).json()["duplicate"] is duplicate

@@ -103,14 +103,23 @@ async def test_debezium_events_that_share_an_id_are_each_stored_once(tmp_path, i
 
 
 @pytest.mark.parametrize("mode", [structured, binary])
-async def test_another_sender_is_warned_only_if_a_duplicate_has_other_data(tmp_path, inbound, mode):
+@pytest.mark.parametrize(
+    ("data", "attributes", "is_duplicate"),
+    [
+        (1, {"time": "later", "attempt": "2"}, True),
+        (2, {}, False),
+        (1, {"type": "order.paid"}, False),
+        (1, {"subject": "another"}, False),
+    ],
+    ids=["retry", "data", "type", "subject"],
+)
+async def test_an_event_that_reuses_an_id_is_stored_once(tmp_path, inbound, mode, data, attributes, is_duplicate):
+    first = mode(1, time="noon", **OTHER_SENDER)
+    second = mode(data, **OTHER_SENDER | attributes)
     async with configured(tmp_path, inbound()) as node:
-        await send(node.client, URL, *mode(1, time="noon", **OTHER_SENDER))
-        redelivered = (await send(node.client, URL, *mode(1, time="later", **OTHER_SENDER))).json()
-        different = (await send(node.client, URL, *mode(2, time="noon", **OTHER_SENDER))).json()
-    assert (redelivered["duplicate"], different["duplicate"]) == (True, True)
-    assert "warning" not in redelivered
-    assert "data differs" in different["warning"]
+        responses = [(await send(node.client, URL, *event)).json() for event in (first, second, first, second)]
+        assert len(await records(node.client, "t")) == (1 if is_duplicate else 2)
+    assert [response["duplicate"] for response in responses] == [False, is_duplicate, True, True]
 
 
 async def test_a_request_marks_a_tombstone_and_gives_the_position(tmp_path, outbound):
@@ -146,10 +155,20 @@ async def test_an_unordered_hook_warns_only_once_a_key_was_out_of_order(tmp_path
     assert len(logged_losses(caplog)) == is_lost
 
 
-@pytest.mark.parametrize(("value", "is_lost"), [("", True), ('{"id":1}', False)])
-async def test_a_hook_warns_of_a_deletion_that_names_no_key(tmp_path, outbound, value, is_lost):
+@pytest.mark.parametrize(
+    ("key_header", "expected"),
+    [
+        ("", [{}, {"ayder-key": "%C3%A9%201"}, {"ayder-key": "2"}]),
+        ("X-Key", [{"x-key": key} for key in ("0", "%C3%A9%201", "2")]),
+    ],
+    ids=["default", "key_header"],
+)
+async def test_a_tombstone_carries_its_key(tmp_path, outbound, key_header, expected):
+    tombstone = {"headers": {"ayder-tombstone": "1"}}
+    typed = [{"key": "0", "value": "{}"}, {"key": "é 1", "value": "", **tombstone}, {"key": "2", "value": "{}", **tombstone}]
     async with receiving() as receiver, configured(tmp_path, "") as node:
-        await prepare(node, [{"key": "1", "value": value, "headers": {"ayder-tombstone": "1"}}])
-        await node.reconfigure(outbound(receiver.url))
+        await prepare(node, typed, order="partition")
+        await node.reconfigure(outbound(receiver.url, key_header=key_header))
         await drained(node)
-        assert ("key_header" in node.outbound().get("hint", "")) == is_lost
+        assert "hint" not in node.outbound()
+    assert [{name: value for name, value in call.headers.items() if "key" in name} for call in receiver.calls] == expected
