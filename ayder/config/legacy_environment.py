@@ -91,12 +91,7 @@ def translate(environ: Mapping[str, str], host_name: str = "") -> LegacySettings
     if is_member:
         _translate_member(present, host_name or present.get("HOSTNAME", ""), result)
     _translate_log_level(present, result)
-    for name in ("RF_HTTP_READ_ONLY", "RF_HTTP_FORCE_FOLLOWER"):
-        if not present.get(name, "0").startswith("0"):
-            result.errors.append(
-                f"environment {name}: is not supported, and this node would accept writes; "
-                "unset it, and give the clients tokens with only the scope read or consume"
-            )
+    _reject_read_only(present, result)
     _warn_of_ignored(present, SUPPORTED | MEMBER_NAMES if is_member else SUPPORTED, result)
     return result
 
@@ -254,6 +249,16 @@ def _translate_log_level(present: Mapping[str, str], result: LegacySettings) -> 
         result.warnings.append(f"environment LOG_LEVEL: {present['LOG_LEVEL']!r} is not a log level, so it is ignored")
     else:
         result.settings["logging.level"] = (level, "LOG_LEVEL")
+
+
+def _reject_read_only(present: Mapping[str, str], result: LegacySettings) -> None:
+    """Reject the variables with which the C implementation refused writes. Ignoring them would let this node store some."""
+    for name in ("RF_HTTP_READ_ONLY", "RF_HTTP_FORCE_FOLLOWER"):
+        if present.get(name, "0") != "0":
+            result.errors.append(
+                f"environment {name}: is not supported, and this node would accept writes; "
+                "unset it, and give the clients tokens with only the scope read"
+            )
 
 
 def _warn_of_ignored(present: Mapping[str, str], supported: set[str], result: LegacySettings) -> None:

@@ -30,13 +30,14 @@ from ayder.config.settings import SECTIONS, Config, MemberConfig, TokenConfig, s
 from ayder.config.webhook_settings import InboundHookConfig, OutboundHookConfig
 from ayder.formats.hosts import is_loopback
 
-__all__ = ["CONFIG_FILE_VARIABLE", "DEV_TOKEN", "ConfigError", "load_config", "token_hash"]
+__all__ = ["CONFIG_FILE_VARIABLE", "DEV_TOKEN", "DEV_TOKEN_CONFIG", "ConfigError", "load_config", "token_hash"]
 
 CONFIG_FILE_VARIABLE = "AYDER_CONFIG"
 """Environment variable that names the TOML file when there is no ``--config`` flag, as under Hypercorn."""
 
 DEV_TOKEN = "dev"
-"""The token of a node that listens on loopback and has no configured tokens. Only local requests may use it."""
+"""The token of a node that listens on loopback and has no other credentials. Only local requests may use it."""
+DEV_TOKEN_CONFIG = TokenConfig(name="dev", sha256=token_hash(DEV_TOKEN))
 
 PREFIX = "AYDER_"
 
@@ -122,9 +123,9 @@ def load_config(
 ) -> Config:
     """Merge the sources into a ``Config``, without I/O. ``argv_settings`` maps ``section.key`` to text.
 
-    If no tokens are configured, a node that listens on loopback accepts ``DEV_TOKEN``; for any other node, ``launch.py``
-    generates a token. Pass ``bind_known=False`` if an ASGI server opens the listener, because the node may then be reachable
-    from the network whatever ``http.host`` says.
+    If no tokens are configured, a node that listens on loopback and expects no remote senders accepts ``DEV_TOKEN``; for any
+    other node, ``launch.py`` generates a token. Pass ``bind_known=False`` if an ASGI server opens the listener, because the node
+    may then be reachable from the network whatever ``http.host`` says.
 
     ``host_name`` is the default node id when the C version's environment variables are used. ``cpus`` determines the value of
     ``http.workers = "auto"``. Raise ``ConfigError`` with all errors found.
@@ -154,7 +155,7 @@ def load_config(
         raise ConfigError(errors)
     origins = {path: sources.origins.get(path, "default") for path in TYPES}
     config = attrs.evolve(config, origins=origins, warnings=(*legacy.warnings, *_token_name_warnings(config)))
-    return _with_dev_token(_with_member_address(config), bind_known)
+    return _with_dev_token(_with_member_address(_noting_legacy_tokens(config)), bind_known)
 
 
 def automatic_workers(cpus: int) -> int:
@@ -200,18 +201,28 @@ def _token_name_warnings(config: Config) -> Iterator[str]:
         )
 
 
+def _noting_legacy_tokens(config: Config) -> Config:
+    if not (config.auth.tokens and config.origins["auth.tokens"] == "environment RF_BEARER_TOKENS"):
+        return config
+    warning = (
+        "environment RF_BEARER_TOKENS: /metrics stays public, but without the series of topics, groups, queues, queries and "
+        "hooks; to get those, and for their alerts to work, give the scraper a token"
+    )
+    is_public = "/metrics".startswith(config.auth.skip_prefixes) or {"*", "admin", "metrics"} & {*config.auth.anonymous_scopes}
+    return attrs.evolve(config, has_legacy_tokens=True, warnings=config.warnings if is_public else (*config.warnings, warning))
+
+
 def _with_dev_token(config: Config, bind_known: bool) -> Config:
     """Add ``DEV_TOKEN`` if the node listens on loopback and has no other credentials, or with ``auth.insecure_dev``."""
     auth = config.auth
     warnings = config.warnings
     if auth.insecure_dev:
         warnings += (f"auth.insecure_dev is on: anyone who can reach this node may use the token {DEV_TOKEN!r}",)
-    elif auth.tokens or config.webhooks.in_ or config.sqs.credentials or not bind_known or not is_loopback(config.http.host):
+    elif auth.tokens or config.expects_remote_senders or not bind_known or not is_loopback(config.http.host):
         return config
-    dev = TokenConfig(name="dev", sha256=token_hash(DEV_TOKEN))
-    if any(token.name == dev.name or token.sha256 == dev.sha256 for token in auth.tokens):
+    if any(token.name == DEV_TOKEN_CONFIG.name or token.sha256 == DEV_TOKEN_CONFIG.sha256 for token in auth.tokens):
         return config
-    tokens = attrs.evolve(auth, tokens=(*auth.tokens, dev))
+    tokens = attrs.evolve(auth, tokens=(*auth.tokens, DEV_TOKEN_CONFIG))
     return attrs.evolve(config, auth=tokens, warnings=warnings, dev_is_local=not auth.insecure_dev)
 
 

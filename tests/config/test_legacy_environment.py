@@ -218,3 +218,12 @@ def test_unsupported_variables_are_listed_in_one_warning() -> None:
     assert warning.endswith("ignored: BP_MAX_SEALED_Q, LOG_TIMESTAMP, RAMFORGE_WORKERS, RF_HA_TLS_CA")
     (warning,) = load_config({}, {"LOG_LEVEL": "7"}, None).warnings
     assert "LOG_LEVEL" in warning
+
+
+@pytest.mark.parametrize("name", ["RF_HTTP_READ_ONLY", "RF_HTTP_FORCE_FOLLOWER"])
+def test_a_variable_that_refused_writes_stops_the_start(name):
+    for value in ("1", "true", "01"):
+        (found,) = config_errors(environ={name: value})
+        assert found.startswith(f"environment {name}: is not supported")
+    for value in ("0", ""):
+        assert load_config({}, {name: value}, None) == load_config({}, {}, None)

@@ -16,7 +16,7 @@ def parse(text: bytes) -> Series:
 
 
 async def scrape(client: Client, path: str = "/metrics") -> Series:
-    reply = await client.holding("").call("GET", path, ok=200)
+    reply = await client.call("GET", path, ok=200)
     return parse(reply.body)
 
 

@@ -34,7 +34,7 @@ def iter_chunks(url: str, target: str, token: str, *, timeout_s: float) -> Itera
     """Yield a response body in pieces. Raise ``NoResponse`` if the request fails or the download is interrupted."""
     with _request(url, target, token, timeout_s) as response:
         if response.status != 200:
-            raise NoResponse(_message(response.read()) or f"{url} responded with status {response.status}", response.status)
+            raise NoResponse(error_message(response.read()) or f"{url} responded with status {response.status}", response.status)
         while piece := response.read(_CHUNK_BYTES):
             yield piece
 
@@ -61,7 +61,8 @@ def _connection(url: str, timeout_s: float) -> http.client.HTTPConnection:
     return http.client.HTTPSConnection(parts.hostname or "", parts.port, timeout=timeout_s, context=default_context())
 
 
-def _message(body: bytes) -> str:
+def error_message(body: bytes) -> str:
+    """Return the message of an error response, or ``""`` if it has none."""
     try:
         return str(json.loads(body)["message"])
     except (ValueError, KeyError, TypeError):

@@ -30,11 +30,8 @@ def require_stored_query(principal: Principal, stream: Stream) -> None:
     for action, topic in _topic_actions(spec):
         principal.require_through("continuous query", stream.name, action, topic)
     table = table_of(spec)
-    if table is None or principal.allows("kv", table.namespace):
-        return
-    if principal.has_management_patterns:
+    if table is not None and not principal.allows("kv", table.namespace):
         raise principal.name_in_use("continuous query", stream.name, "kv")
-    raise principal.refusal("kv", table.namespace)
 
 
 def may_see_query(principal: Principal, stream: Stream | None) -> bool:

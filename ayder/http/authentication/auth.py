@@ -46,7 +46,6 @@ DESCRIBE: Final = "describe"
 MANAGE: Final = "manage"
 READ_SCHEMAS: Final = "schemas:read"
 WRITE_SCHEMAS: Final = "schemas:write"
-_MANAGEMENT_PREFIXES: Final = ("admin:", f"{READ_SCHEMAS}:", f"{WRITE_SCHEMAS}:")
 _TOKEN_NEEDED: Final = "a valid token is required in the header 'Authorization: Bearer TOKEN', or as the Basic password"
 _IMPLIED: Final = {
     "read": ("consume", "read"),
@@ -182,11 +181,6 @@ class Principal:
         """Whether every action on every resource is granted."""
         return self._grants.everything
 
-    @property
-    def has_management_patterns(self) -> bool:
-        """Whether an ``admin`` or ``schemas`` scope has a pattern. Other tokens' 403s keep the ``scope`` field of 0.11.0."""
-        return any(scope.startswith(_MANAGEMENT_PREFIXES) for scope in self.scopes)
-
     def allows(self, action: str, resource: str | None = None) -> bool:
         """Return whether ``action`` is granted on ``resource``, or on at least one resource if ``resource`` is ``None``."""
         return self._grants.everything or self._grants.allows(action, resource)
@@ -222,8 +216,7 @@ class Principal:
         action = _IMPLIED.get(action, (action,))[0]
         scope = f"{action}:{resource}"
         is_grantable = resource is not None and SCOPE.fullmatch(scope)  # a malformed name cannot be granted on its own
-        expects_bare_action = scope.startswith(_MANAGEMENT_PREFIXES) and not self.has_management_patterns
-        if expects_bare_action or not is_grantable:
+        if not is_grantable:
             scope = action
         return AyderError(
             ErrorCode.FORBIDDEN, f"this token lacks the scope {scope!r}" + (f" for {role}" if role else ""), scope=scope
@@ -274,7 +267,8 @@ class Authenticator:
         self._origins = frozenset(origin.encode() for origin in origins)
         self._principals = {token: _principal(token) for token in config.tokens}
         self.digests = _digests(self._principals)
-        self._anonymous = Principal("anonymous", config.anonymous_scopes, is_anonymous=True)
+        self.anonymous = Principal("anonymous", config.anonymous_scopes, is_anonymous=True)
+        """The principal of requests without a token. Unless ``auth.anonymous_scopes`` is set, it has no scopes."""
         self._open_prefixes = tuple(prefix.encode() for prefix in config.skip_prefixes)
         self._last_header = b""
         self._last_principal = NO_RIGHTS
@@ -283,7 +277,7 @@ class Authenticator:
 
     def reload(self, config: AuthConfig, *, local_only: bool) -> bool:
         """Switch to the tokens and anonymous scopes of ``config``, and return whether anything changed."""
-        before = [*self._principals.values(), self._anonymous]
+        before = [*self._principals.values(), self.anonymous]
         locality_changed = local_only != self._local_only
         self.settings = config, local_only
         # If ``dev`` has just become local-only, no principal is reused, so that remote clients lose their access.
@@ -292,13 +286,13 @@ class Authenticator:
         self._principals = {
             token: reusable.get(token) or _replacing(by_digest.get(token.sha256), _principal(token)) for token in config.tokens
         }
-        if config.anonymous_scopes != self._anonymous.scopes:
-            self._anonymous = _replacing(self._anonymous, Principal("anonymous", config.anonymous_scopes, is_anonymous=True))
+        if config.anonymous_scopes != self.anonymous.scopes:
+            self.anonymous = _replacing(self.anonymous, Principal("anonymous", config.anonymous_scopes, is_anonymous=True))
         self._local_only = local_only
         self.digests = _digests(self._principals)
         self._last_header = b""
         self._last_principal = NO_RIGHTS
-        now = {*self._principals.values(), self._anonymous}
+        now = {*self._principals.values(), self.anonymous}
         inherited = {principal.rights for principal in now}
         for principal in before:
             if principal not in now:
@@ -329,7 +323,7 @@ class Authenticator:
 
     @property
     def anonymous_scopes(self) -> tuple[str, ...]:
-        return self._anonymous.scopes
+        return self.anonymous.scopes
 
     @property
     def tokens(self) -> tuple[TokenConfig, ...]:
@@ -349,8 +343,8 @@ class Authenticator:
     def identify(self, headers: Mapping[bytes, bytes]) -> Principal:
         """Return the principal for a request's headers. Raises ``AyderError`` (unauthorized)."""
         header = headers.get(b"authorization")
-        if header is None and self._anonymous.scopes:
-            return self._anonymous
+        if header is None and self.anonymous.scopes:
+            return self.anonymous
         principal = self.authenticate(header)
         self.require_local(headers)
         return principal
@@ -373,14 +367,19 @@ class Authenticator:
             return self._last_principal
         principal = self._find(header or b"")
         if principal is None or not header:
-            known = "; this node accepts the token 'dev' from localhost" if self._local_only else ""
-            if [token.name for token in self._principals] == [GENERATED_TOKEN_NAME]:
-                known = "; this node's token is in the file 'token' of its data directory"
             repeated = "; this request seems to have more than one such header" if header and b", " in header else ""
-            raise AyderError(ErrorCode.UNAUTHORIZED, _TOKEN_NEEDED + repeated + known)
+            raise AyderError(ErrorCode.UNAUTHORIZED, _TOKEN_NEEDED + repeated + self._where_to_find_token())
         self._last_header = header
         self._last_principal = principal
         return principal
+
+    def _where_to_find_token(self) -> str:
+        """Return a hint for the clients of a node that has no configured tokens, or else ``""``."""
+        if self._local_only:
+            return "; this node accepts the token 'dev' from localhost"
+        if [token.name for token in self._principals] == [GENERATED_TOKEN_NAME]:
+            return "; this node's token is in the file 'token' of its data directory"
+        return ""
 
     def _find(self, header: bytes) -> Principal | None:
         token = _token_in(header)

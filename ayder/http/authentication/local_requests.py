@@ -48,7 +48,7 @@ def non_local_reason(headers: Mapping[bytes, bytes], origins: frozenset[bytes]) 
     if origin is None or origin in origins:
         return ""
     shown = origin.decode("latin-1")
-    if b"*" in origins and _names_this_machine(shown.partition("://")[2]):
+    origin_host = shown.lower().partition("://")[2]
+    if origin_host == host.lower() or (b"*" in origins and _names_this_machine(origin_host)):
         return ""
-    is_same_origin = shown.lower().partition("://")[2] == host.lower()
-    return "" if is_same_origin else f"this request comes from a page at {shown!r}, which is not listed in http.cors_origins"
+    return f"this request comes from a page at {shown!r}, which is not listed by name in http.cors_origins"

@@ -1,6 +1,6 @@
 """Counts each token's requests, rejections, waiting clients and queries for ``/admin/checkup``.
 
-``/metrics`` is public, so it has none of these figures.
+Only administrators may see the names of tokens, so ``/metrics`` has none of these figures.
 
 A node counts a request as soon as it knows the token. A forwarded request is therefore counted by both the follower and the
 leader, and the follower also counts it as ``forwarded``, to be subtracted from a sum over the nodes. A rejection or a wait is

@@ -70,13 +70,14 @@ async function send(method, path, { query = {}, body, headers = {}, signal }) {
  * Send a request and return the parsed JSON response. `path` is an array of segments: `["broker", "topics", name]`.
  *
  * Options are `query`, `body` (a string is sent as is, anything else as JSON), `headers`, `signal` and `exact` (see
- * `parseExact`). Throws `ApiError`, or the error from `fetch` if the request is aborted.
+ * `parseExact`). A 401 signs out, unless `optional` is set. Throws `ApiError`, or the error from `fetch` if the request is
+ * aborted.
  */
 export async function call(method, path, options = {}) {
   const body = options.body === undefined || typeof options.body === "string" ? options.body : JSON.stringify(options.body);
   const response = await send(method, path, { ...options, body, query: { ...options.query, forward: 1 } });
   const payload = parseBody(await response.text(), options.exact);
-  if (response.status === 401) dispatchEvent(new Event("ayder-signed-out"));
+  if (response.status === 401 && !options.optional) dispatchEvent(new Event("ayder-signed-out"));
   if (!response.ok) throw new ApiError(response.status, payload);
   return payload;
 }
@@ -135,9 +136,17 @@ export async function accepts(token) {
   return (await send("GET", ["broker", "topics"], { query: { limit: 1, forward: 1 }, headers })).status !== 401;
 }
 
-/** Fetch the node's name, readiness (even if the status is 503) and metrics text. These endpoints need no token. */
+/** Fetch the metrics. A visitor without a token may get only those of the cluster, which are public. */
+async function fetchMetrics(signal) {
+  const response = await send("GET", ["metrics"], { signal });
+  if (response.status !== 401) return response;
+  if (sessionStorage.getItem(STORAGE_KEY)) dispatchEvent(new Event("ayder-signed-out"));
+  return send("GET", ["metrics_ha"], { signal });
+}
+
+/** Fetch the node's name, readiness (even if the status is 503) and metrics text. */
 export async function fetchStatus(signal) {
-  const [ready, metrics] = await Promise.all([send("GET", ["ready"], { signal }), send("GET", ["metrics"], { signal })]);
+  const [ready, metrics] = await Promise.all([send("GET", ["ready"], { signal }), fetchMetrics(signal)]);
   const payload = parseBody(await ready.text());
   isLeader = payload.role === "leader";
   return { node: ready.headers.get("Ayder-Node"), ready: payload, metrics: await metrics.text() };

@@ -4,6 +4,7 @@ import { fetchHistory, fetchStatus, get, poll } from "./api.js";
 
 const INTERVAL_MS = 2000;
 const HISTORY_MS = 60 * 60_000;
+const HISTORY_INTERVAL_MS = 10_000;
 const GAP_MS = 15_000;
 const TIMEOUT_MS = 4000;
 const SERIES = /^([a-z_0-9]+)(?:\{(.*)\})? (\S+)$/i;
@@ -32,6 +33,17 @@ export class Reading {
     this.families = parseMetrics(metrics);
     this.before = previous?.families ?? new Map();
     this.seconds = previous ? (this.time - previous.time) / 1000 : 0;
+  }
+
+  /** Whether the node withheld all metrics except those of the cluster, because the request had no token. */
+  get needsToken() {
+    return !this.families.has("ayder_topics");
+  }
+
+  /** Whether the reading has the traffic of every topic. A token gets only that of the topics that it may see. */
+  get hasAllTraffic() {
+    const topics = this.series("ayder_topic_records_in_total");
+    return topics.length === this.value("ayder_topics") || topics.some(({ labels }) => labels.topic === "_other");
   }
 
   series(name, labels = {}) {
@@ -126,6 +138,7 @@ export class Monitor extends EventTarget {
   nodes = [];
   #members = null;
   #hasAdminScope = true;
+  #historyLoadedAt = 0;
 
   /** Poll until the signal aborts, dispatching a `reading` event after each attempt. */
   async run(signal) {
@@ -138,8 +151,7 @@ export class Monitor extends EventTarget {
         const before = this.reading;
         this.reading = new Reading(await fetchStatus(signal), before);
         this.lost = null;
-        if (!before || this.reading.time - before.time > GAP_MS) await this.#loadHistory(signal);
-        else this.history.push(chartPoint(this.reading));
+        await this.#extendHistory(before, signal);
         while (this.history[0]?.time < this.reading.time - HISTORY_MS) this.history.shift();
       } catch (error) {
         signal.throwIfAborted();
@@ -155,9 +167,16 @@ export class Monitor extends EventTarget {
     if (this.reading) listener();
   }
 
-  /** Load the history from the node, at start-up and after the tab has been hidden. */
-  async #loadHistory(signal) {
-    this.history = points(await fetchHistory(signal));
+  /** Add the latest reading to the charts. After a gap, and while readings lack some traffic, use the node's own history. */
+  async #extendHistory(before, signal) {
+    const { time, hasAllTraffic } = this.reading;
+    const hasGap = !before || time - before.time > GAP_MS;
+    if (!hasGap && hasAllTraffic) {
+      this.history.push(chartPoint(this.reading));
+    } else if (hasGap || time - this.#historyLoadedAt >= HISTORY_INTERVAL_MS) {
+      this.history = points(await fetchHistory(signal));
+      this.#historyLoadedAt = time;
+    }
   }
 
   /** Poll the leader for the members' states. If it cannot provide them, `#publish` falls back to this node's metrics. */
@@ -165,10 +184,10 @@ export class Monitor extends EventTarget {
     await poll(INTERVAL_MS, signal, async () => {
       try {
         const deadline = AbortSignal.any([signal, AbortSignal.timeout(TIMEOUT_MS)]);
-        if (this.#hasAdminScope) this.#members = (await get(["ha", "nodes"], { signal: deadline })).nodes;
+        if (this.#hasAdminScope) this.#members = (await get(["ha", "nodes"], { signal: deadline, optional: true })).nodes;
       } catch (error) {
         signal.throwIfAborted();
-        if (error.status === 403) this.#hasAdminScope = false;
+        if (error.status === 401 || error.status === 403) this.#hasAdminScope = false;
         if (error.status !== 0) this.#members = null; // if this node is down, keep the links to the other nodes
       }
       if (this.reading) this.#publish();

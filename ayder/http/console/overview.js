@@ -14,6 +14,7 @@ const SPANS = [
   [60, "last hour"],
 ];
 const MAX_QUEUES = 1000;
+const TOKEN_NEEDED = "The totals and this node's details need a token. To enter one, sign out.";
 
 /** Return a chart's lines, given the field of the chart points that each named line shows. */
 const traffic = (figures) => Object.entries(figures).map(([name, figure]) => ({ name, of: (point) => point[figure] }));
@@ -61,8 +62,9 @@ export async function overview({ page, query, signal, monitor }) {
         nodes,
         monitor.nodes.map((item) => card(item, monitor)),
       );
-      show(totals, clusterTotals(monitor.reading, queues));
-      show(details, nodeDetails(monitor.reading));
+      const { needsToken } = monitor.reading;
+      show(totals, needsToken ? h("p.quiet", {}, TOKEN_NEEDED) : clusterTotals(monitor.reading, queues));
+      show(details, needsToken ? null : nodeDetails(monitor.reading));
     }
     draw();
   };

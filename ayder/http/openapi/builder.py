@@ -129,6 +129,8 @@ def _description(route: Route) -> str:
     if found := re.fullmatch(r"Handle ``[^`]+``([.:]) (.+)", paragraph):
         details = found[2].replace("``", "`")
         description = f"{description} {details}" if found[1] == "." else details[0].upper() + details[1:]
+    if _has_optional_token(route):
+        return f"{description} Whether a token is required depends on the node's settings."
     if route.scope is None:
         return f"{description} No token is required."
     if route.scope.action in ("describe", "transact", "subscribe"):  # several scopes grant these actions
@@ -136,6 +138,17 @@ def _description(route: Route) -> str:
     if route.scope.action == MANAGE:
         return f"{description} Requires the scope `admin`, or `admin:PATTERN` for the topics involved."
     return f"{description} Requires the scope `{route.scope.action}`."
+
+
+def _has_optional_token(route: Route) -> bool:
+    """Return whether the route's handler checks the token itself."""
+    return route.template == "/metrics"
+
+
+def _security(route: Route) -> list[Schema]:
+    if _has_optional_token(route):
+        return [{"token": []}, {}]
+    return [] if route.scope is None else [{"token": []}]
 
 
 def _operation(route: Route, body_schemas: list[Schema], schemas: ResponseSchemas) -> Schema:
@@ -149,7 +162,7 @@ def _operation(route: Route, body_schemas: list[Schema], schemas: ResponseSchema
         "description": _description(route),
         "parameters": [*path_parameters, *map(_parameter, route.parameters)],
         "responses": _responses(route, schemas),
-        "security": [] if route.scope is None else [{"token": []}],
+        "security": _security(route),
     }
     if route.scope is not None:
         operation["x-ayder-scope"] = "admin" if route.scope.action == MANAGE else route.scope.action.partition(":")[0]

@@ -64,8 +64,9 @@ async def test_an_anonymous_worker_cannot_touch_the_queue_of_a_webhook(tmp_path)
             await nobody.post("/broker/transaction", {"operations": [operation]}, ok=401)
         assert (await client.get("/broker/queue/t/g"))["webhook"]["last_error"]
         for stranger in (nobody, client.holding("reader")):
-            for path in ("/broker/queue/t/g", "/broker/queues", "/broker/groups", "/metrics", "/ready"):
+            for path in ("/broker/queue/t/g", "/broker/queues", "/broker/groups", "/ready"):
                 assert f"127.0.0.1:{port}".encode() not in (await stranger.call("GET", path, ok=200)).body
+        assert f"127.0.0.1:{port}".encode() not in (await client.holding("reader").call("GET", "/metrics", ok=200)).body
         (job,) = (await nobody.post("/broker/queue/t/mine/receive"))["messages"]
         await nobody.post("/broker/queue/t/mine/ack", {"receipts": [job["receipt"]]})
         assert node.outbound(0)["pending"] == 1

@@ -48,7 +48,24 @@ def test_pages_may_send_requests_from_the_same_origin_and_from_allowed_origins()
     foreign = {**LOCAL, b"origin": b"https://evil.example"}
     assert "https://evil.example" in non_local_reason(foreign, frozenset())
     assert non_local_reason({**LOCAL, b"origin": b"null"}, frozenset({b"https://evil.example"}))
-    assert non_local_reason(foreign, frozenset({b"https://evil.example"})) == non_local_reason(foreign, frozenset({b"*"})) == ""
+    assert non_local_reason(foreign, frozenset({b"https://evil.example"})) == ""
+
+
+@pytest.mark.parametrize(
+    ("origin", "status"),
+    [
+        (b"http://localhost:5173", 200),
+        (b"https://127.0.0.1", 200),
+        (b"http://[::1]:3000", 200),
+        (b"https://other.example", 401),
+        (b"http://localhost.other.example", 401),
+        (b"null", 401),
+    ],
+)
+async def test_the_wildcard_origin_gives_dev_only_to_pages_on_this_machine(origin, status):
+    async with running(http__cors_origins="*") as client:
+        reply = await client.call("GET", "/broker/topics", headers={b"origin": origin})
+    assert (reply.status, reply.headers[b"access-control-allow-origin"]) == (status, origin)
 
 
 async def test_dev_is_rejected_through_a_proxy_with_the_reason() -> None:

@@ -19,7 +19,7 @@ from ayder.cli.exit_codes import REFUSED, UNAVAILABLE, CommandExit
 from ayder.cli.output.progress import amount, bytes_text, say
 from ayder.cli.parsing.metrics_text import labels_of, samples
 from ayder.cli.parsing.values import duration_ms
-from ayder.cli.remote.direct import NoResponse, get
+from ayder.cli.remote.direct import NoResponse, error_message, get
 from ayder.cli.remote.listing import print_json, table
 from ayder.cli.remote.session import Node
 from ayder.cli.runner import Options, value_of
@@ -122,7 +122,7 @@ def _sample(node: Node, *, with_tokens: bool) -> Sample:
     except NoResponse as error:
         raise CommandExit(UNAVAILABLE, str(error)) from None
     if status == 401:
-        raise CommandExit(REFUSED, f"the metrics of {url} need a valid token")
+        raise CommandExit(REFUSED, f"{url}: {error_message(body)}")
     values = samples(body.decode())
     return Sample(url, taken_at, values, sample_topics(node, values), tokens)
 

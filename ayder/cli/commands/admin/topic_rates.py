@@ -44,7 +44,7 @@ def sample_topics(node: Node, metrics: dict[tuple[str, str], float]) -> TopicSam
 def _list_others(node: Node, in_metrics: _Counters) -> _Counters | None:
     try:
         topics = list(paginate(node, "/broker/topics", "topics", traffic=1))
-    except AyderError:  # the metrics need neither a token nor a leader, so they are still worth showing
+    except AyderError:  # the metrics need neither a topic scope nor a leader, so they are still worth showing
         return None
     named = {_OTHER, *in_metrics}
     # Releases before 0.13.0 ignore the parameter.
