@@ -2,6 +2,7 @@
 
 import { call, get, listAll, poll } from "./api.js";
 import { followerNote } from "./cluster.js";
+import { deleteProgress } from "./deletion.js";
 import { ago, count, dateTime, h, lagText, plural, show, sum, TIME_LABEL } from "./dom.js";
 import { recordUrl, topicLink } from "./location.js";
 import {
@@ -286,9 +287,7 @@ function deleteSection(group, latestInfo) {
         `${plural(lag, "record")} left to process. A new group with this name starts from scratch.`;
       const sqs = group === "sqs" ? "Every SQS queue belongs to this group and will be deleted. " : "";
       if (!(await confirmDeletion(group, sqs + lost))) return;
-      const { warning } = await call("DELETE", ["broker", "groups", group]);
-      notify(warning ? `${group} was deleted, but ${warning}.` : `${group} was deleted.`, warning ? "failed" : "done");
-      location.hash = "#/groups";
+      if (await deleteProgress(["broker", "groups", group], group)) location.hash = "#/groups";
     },
     { kind: "danger", where: outcome },
   );

@@ -3,6 +3,7 @@
 import { call, get, poll } from "./api.js";
 import { Chart } from "./chart.js";
 import { deadLetters } from "./dead_letters.js";
+import { deleteProgress } from "./deletion.js";
 import { count, duration, h, lagText, plural, short, show } from "./dom.js";
 import { jobView } from "./job.js";
 import { runningTime, STATES, stateTabs, taskFilter, unfinishedJobs } from "./jobs.js";
@@ -189,9 +190,7 @@ function deleteSection({ path, title }, latestInfo) {
     const forConsumers = "Its dead letters can then no longer be listed or redriven. The group's offsets are kept.";
     const text = isForConsumers(latestInfo()) ? forConsumers : consequence.join("");
     if (!(await askToConfirm(`Delete ${title}?`, text, "Delete", { name: title }))) return;
-    const { warning } = await call("DELETE", path);
-    notify(warning ? `Queue deleted, but ${warning}.` : "Queue deleted.", warning ? "failed" : "done");
-    location.hash = "#/queues";
+    if (await deleteProgress(path, title)) location.hash = "#/queues";
   };
   const about = h("p", {}, "Delete this queue's settings and progress. The records and the group's other queues are kept.");
   const button = action("Delete queue", remove, { kind: "danger", where: outcome });

@@ -269,7 +269,7 @@ async def test_a_long_poll_ends_empty_if_its_queue_is_deleted(partitions):
         async with trio.open_nursery() as nursery:
             nursery.start_soon(poll)
             await trio.testing.wait_all_tasks_blocked()
-            await client.call("DELETE", "/broker/groups/g", ok=200)
+            await client.call("DELETE", "/broker/groups/g?force=1", ok=200)
             await client.call("PUT", "/broker/topics/t", {"partitions": partitions}, ok=200)
             await client.produce("t", b"1", partition=partitions - 1)
         assert len(await receipts(client)) == 2

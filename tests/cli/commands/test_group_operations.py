@@ -44,7 +44,7 @@ def test_rm_with_a_topic_keeps_the_groups_other_topics(cli, client):
     assert not client.group("narrowing").delete_topic("kept")
 
 
-def test_rm_refuses_a_topic_that_members_read_and_warns_of_them_otherwise(cli, client):
+def test_rm_is_refused_while_members_run_unless_it_is_forced(cli, client):
     client.topic("busy").send("x")
     client.group("running").seek("busy", "latest")
     send(client, "PUT", "/broker/groups/running/members/ann", topics="busy")
@@ -54,8 +54,14 @@ def test_rm_refuses_a_topic_that_members_read_and_warns_of_them_otherwise(cli, c
     with pytest.raises(Conflict):
         client.group("running").delete_topic("busy")
 
-    removed = cli("group", "rm", "running")
+    assert cli("group", "rm", "running").code == REFUSED
+    with pytest.raises(Conflict):
+        client.group("running").delete()
+
+    removed = cli("group", "rm", "running", "--force")
     assert (removed.code, "running members" in removed.err) == (DONE, True)
+    assert cli("group", "rm", "running", "--topic", "busy", "--force").err.count("nothing was deleted") == 0
+    client.group("running").delete(force=True)
 
 
 def test_the_queue_commands_handle_a_groups_dead_letters(cli, client):

@@ -61,7 +61,7 @@ def test_a_yes_deletes_every_queue(cli, client, terminal):
 
 @pytest.mark.parametrize(
     ("uses", "options", "warns"),
-    [(["unused", "polled"], ["--yes"], True), (["unused", "unused"], [], True), (["leased"], [], False)],
+    [(["unused", "polled"], ["--yes"], True), (["unused", "unused"], [], True), (["leased"], ["--force"], False)],
 )
 def test_other_deletions_do_not_ask(uses, options, warns, cli, client, terminal):
     group = new_group(client, *uses)
@@ -74,7 +74,7 @@ def test_other_deletions_do_not_ask(uses, options, warns, cli, client, terminal)
 
 def test_a_script_is_only_warned(cli, client):
     group = new_group(client, "polled", "leased")
-    result = cli("group", "rm", group, "-o", "json", stdin=b"n\n")
+    result = cli("group", "rm", group, "--force", "-o", "json", stdin=b"n\n")
     assert result.documents[0]["queues"] == 2
     assert "had queues in 2 topics" in result.err
 

@@ -187,7 +187,7 @@ async def test_a_seek_replays_its_topic_only_and_deleting_the_group_replays_all(
         await trio.sleep(3)
         assert (offsets(ann), offsets(ann, topic="u")) == ([0, 1, 1], [0, 1])
 
-        await world.leader.call("DELETE", "/broker/groups/g", ok=200)
+        await world.leader.call("DELETE", "/broker/groups/g?force=1", ok=200)
         await trio.sleep(3)
         assert (offsets(ann), offsets(ann, topic="u")) == ([0, 1, 1, 0, 1], [0, 1, 0, 1])
 

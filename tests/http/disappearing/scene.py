@@ -130,7 +130,7 @@ async def grow(scene: Scene) -> None:
 
 
 async def delete_group_and_empty(scene: Scene) -> None:
-    await scene.client.call("DELETE", f"/broker/groups/{scene.topic}", ok=200)
+    await scene.client.call("DELETE", f"/broker/groups/{scene.topic}?force=1", ok=200)
     scene.is_queue_deleted = True
     await grow(scene)
     await empty(scene)

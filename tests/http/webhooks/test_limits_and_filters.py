@@ -72,7 +72,7 @@ async def test_a_filter_is_stored_again_for_a_recreated_topic_or_queue(tmp_path,
         await send_and_drain(1)
         await node.client.call("DELETE", "/broker/topics/t", ok=200)
         await send_and_drain(2)
-        await node.client.call("DELETE", QUEUE, ok=200)
+        await node.client.call("DELETE", f"{QUEUE}?force=1", ok=200)
         await send_and_drain(3)
         assert b"unwanted" not in receiver.bodies
         assert (await node.client.get(QUEUE))["filter"] == {"key_prefix": "eu."}

@@ -50,7 +50,10 @@ def test_a_job_is_followed_from_the_list_of_queues_to_its_page(browser, node, tm
     browser.see("2 workers used it")
     browser.type("billing")
     browser.click("dialog button", "Delete")
-    browser.see("Queue deleted, but")
+    browser.see("billing is in use")
+    assert node.call("GET", "/broker/queues?topic=invoices")["queues"]
+    browser.click("dialog button", "Delete anyway")
+    browser.see("billing was deleted, but")
     assert node.call("GET", "/broker/queues?topic=invoices")["queues"] == []
 
 

@@ -27,7 +27,7 @@ from ayder.http.handlers.consume.group_reads import has_commit
 from ayder.http.handlers.queues.routes import target
 from ayder.http.handlers.queues.settings import check_dead_letter
 from ayder.http.handlers.shared.lookups import path_name
-from ayder.http.handlers.shared.running_readers import FORCE, LIVE_WORKER, require_stopped
+from ayder.http.handlers.shared.running_readers import FORCE, check_readers
 from ayder.http.messages import HandlerResult, Request, Response, Work, json_response
 from ayder.http.parsing.params import Query, decode_struct, invalid
 from ayder.http.router import Route, Scope
@@ -103,20 +103,12 @@ def remove_topic(context: Context, request: Request, parameters: tuple[bytes, ..
     async def run() -> Response:
         topic = context.broker.topic(name)
         activity = context.broker.group_activity
-        if not is_forced and (members := activity.members.count_reading(group, {topic.topic_id}, now_ms())):
-            text = (
-                f"running members of group {group!r} ({members}) still read topic {name!r}, and would repeat all its records; "
-                "nothing was deleted. Stop them, or remove the topic from their list"
-            )
-            raise AyderError(ErrorCode.CONDITION_FAILED, text, group=group, topic=name)
-
         queue = context.queues.find(topic, group)
-        if queue is not None and not is_forced:
-            require_stopped(context, group, [queue], ())
+        warning = check_readers(context, group, [] if queue is None else [queue], {topic.topic_id}, is_forced=is_forced)
         is_stored = has_commit(context, topic, group) or queue is not None
         was_read = topic.topic_id in activity.uncommitted.get(group, ())
         response = api.GroupTopicDeleted(ok=True, group=group, topic=name, deleted=is_stored or was_read)
-        if warning := _removal_warning(context, group, topic):
+        if warning := warning or _removal_warning(context, group, topic):
             response["warning"] = warning
 
         if topic.storage == ROCKET:
@@ -132,15 +124,11 @@ def remove_topic(context: Context, request: Request, parameters: tuple[bytes, ..
 
 
 def _removal_warning(context: Context, group: str, topic: Topic) -> str:
-    """Return a warning if something other than a member may still read the topic, or dead letters may remain, or ``""``."""
+    """Return a warning if a consumer that does not share may still read the topic, or dead letters may remain, or ``""``."""
     if consumer := context.broker.group_activity.unshared.running(group, topic.topic_id, now_ms()):
         return f"the consumer {consumer} still reads {topic.name}, and its next commit will add the topic to the group again"
     queue = context.queues.find(topic, group)
-    if queue is None:
-        return ""
-    if context.queues.has_live_worker(queue):
-        return LIVE_WORKER
-    if queue.settings.dead_letter:
+    if queue is not None and queue.settings.dead_letter:
         return f"any dead letters stay in {queue.settings.dead_letter}, but the queue that could redrive them was deleted"
     return ""
 

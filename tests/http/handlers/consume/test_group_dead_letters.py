@@ -259,7 +259,8 @@ async def test_a_restriction_that_consumers_would_ignore_is_refused(method, acti
 async def test_deleting_a_workers_queue_warns_of_the_members_that_lose_their_offsets():
     async with one_member() as (client, _):
         await client.call("PUT", QUEUE, {}, ok=200)
-        assert "running members" in (await client.call("DELETE", QUEUE, ok=200)).json()["warning"]
+        await client.call("DELETE", QUEUE, ok=409)
+        assert "running members" in (await client.call("DELETE", f"{QUEUE}?force=1", ok=200)).json()["warning"]
 
 
 async def test_removing_a_topic_warns_that_its_dead_letters_can_no_longer_be_redriven():

@@ -62,12 +62,15 @@ async def test_removing_a_topic_warns_of_other_readers(request_, word):
     async with running() as client:
         await create(client, "t")
         await client.call(*request_, headers={b"ayder-consumer": b"web-1;group=g"}, ok=200)
-        assert word in (await remove(client))["warning"]
+        assert word in (await remove(client, "/broker/groups/g/topics/t?force=1"))["warning"]
 
 
-async def test_deleting_a_group_warns_while_it_has_members():
+@pytest.mark.parametrize("target", ["/broker/groups/g", "/broker/groups/g/topics/t"])
+async def test_a_member_prevents_a_deletion_unless_it_is_forced(target):
     async with one_member() as (client, ann):
-        assert "running members (1)" in (await remove(client, "/broker/groups/g"))["warning"]
+        assert "running members (1)" in (await client.call("DELETE", target, ok=409)).json()["message"]
+        assert not await ann.is_ignored(0)
+        assert "running members (1)" in (await remove(client, f"{target}?force=1"))["warning"]
         await ann.beat()
         await ann.leave()
-        assert "warning" not in await remove(client, "/broker/groups/g")
+        assert "warning" not in await remove(client, target)

@@ -206,7 +206,7 @@ async def test_a_commit_that_follows_a_queued_reset_does_not_undo_it():
 
 async def test_deleting_the_group_voids_the_owners_position_where_it_has_no_commit_too():
     async with one_member() as (client, ann):
-        await client.call("DELETE", "/broker/groups/g", ok=200)
+        await client.call("DELETE", "/broker/groups/g?force=1", ok=200)
         assert await ann.is_ignored(0)
         assert await ann.beat() == {}
 
@@ -433,7 +433,7 @@ async def test_a_reset_holds_if_the_leader_changes_before_the_owner_has_heard_of
 
 @pytest.mark.slow
 @pytest.mark.all_cases
-@pytest.mark.parametrize("reset", [*RESETS.values(), ("DELETE", "/broker/groups/g")], ids=[*RESETS, "deletion"])
+@pytest.mark.parametrize("reset", [*RESETS.values(), ("DELETE", "/broker/groups/g?force=1")], ids=[*RESETS, "deletion"])
 async def test_no_later_leader_voids_an_assignment_that_came_just_after_a_reset(reset):
     async with one_member_in_a_cluster() as (cluster, ann):
         first_leader = cluster.leader

@@ -140,7 +140,7 @@ class History:
         self.consumers[self.consumers.index(consumer)] = self.new_consumer()
 
     async def delete_group(self, consumer):
-        await self.cluster.leader.call("DELETE", f"/broker/groups/{consumer.group}")
+        await self.cluster.leader.call("DELETE", f"/broker/groups/{consumer.group}?force=1")
         for topic in self.topics.values():
             topic.commits.pop(consumer.group, None)
 

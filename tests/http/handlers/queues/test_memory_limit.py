@@ -100,7 +100,7 @@ async def test_memory_is_kept_for_the_checkpoint_of_a_queue_until_it_is_deleted(
         await receive(client, queue="/broker/queue/t/unneeded")
         leave_free(client, MARGIN + 20 * memory_guard.RECORD_BYTES)
         assert "ayder queue rm TOPIC GROUP" in await refusal(client)
-        await client.call("DELETE", "/broker/queue/t/unneeded", ok=200)
+        await client.call("DELETE", "/broker/queue/t/unneeded?force=1", ok=200)
         assert values(await receive(client)) == ["due"]
 
 

@@ -389,6 +389,10 @@ class Jobs(Feature):
 
         assert await queue.delete()
         assert [message["offset"] for message in await receive(1)] == [0]
+        for target in (queue, self.client.group("slow")):
+            with pytest.raises(Conflict, match="nothing was deleted"):
+                await target.delete()
+        assert await queue.delete(force=True)
         for name in ("slow", "slow.dead"):
             await self.client.topic(name).delete()
 
