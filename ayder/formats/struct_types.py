@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from functools import cache
 from types import UnionType
 from typing import Annotated, Any, Final, Union, get_args, get_origin
@@ -23,3 +24,17 @@ def alternatives(kind: Any) -> list[Any]:
     if origin in (Union, UnionType):
         return [option for member in get_args(kind) for option in alternatives(member)]
     return [kind]
+
+
+def field_names(kind: Any, path: Sequence[str] = ()) -> list[str]:
+    """Return the JSON field names of the structs that ``path`` leads to from ``kind``, through any unions and lists."""
+    names: list[str] = []
+    for option in alternatives(kind):
+        if not is_struct(option):
+            names += [name for item in get_args(option) for name in field_names(item, path)]
+        elif not path:
+            names += [field.encode_name for field in fields_of(option)]
+        else:
+            on_path = [field.type for field in fields_of(option) if field.encode_name == path[0]]
+            names += [name for inner in on_path for name in field_names(inner, path[1:])]
+    return names

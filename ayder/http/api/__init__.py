@@ -11,7 +11,7 @@ An endpoint is declared once, on its ``Route``::
 
     Route("GET", "/broker/groups", list_groups, scope, parameters=(*PAGING, _TOPIC), response=api.GroupList)
 
-The OpenAPI document, the warnings about unknown parameters and the fields in the audit log are derived from the routes.
+The OpenAPI document, the checks of a request's parameters and the fields in the audit log are derived from the routes.
 
 A response type is a ``TypedDict``, because responses share groups of fields, and each puts them in its own order. A field that
 may be absent is ``NotRequired``, and one that may be null has ``| None``. ``annotations.py`` explains how to describe a field.

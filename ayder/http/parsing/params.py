@@ -1,7 +1,7 @@
 """Parses query parameters, the ``Accept`` header and JSON bodies. Errors name the invalid parameter.
 
-Parameter names are case-sensitive. Values are percent-decoded exactly once, and ``+`` is a
-space. ``unrecognised.py`` has already rejected unknown and repeated names.
+Parameter names are case-sensitive. Names and values are percent-decoded exactly once, and ``+`` is a space. ``unrecognised.py``
+rejects unknown and repeated names.
 
 See WHATWG URL (application/x-www-form-urlencoded) and RFC 9110 section 12.5.1.
 """
@@ -12,7 +12,7 @@ import re
 from binascii import a2b_qp
 from collections.abc import Callable, Mapping
 from functools import cache
-from typing import Any, TypeVar, get_args
+from typing import Any, TypeVar
 from urllib.parse import unquote_to_bytes
 
 import msgspec
@@ -20,15 +20,16 @@ import msgspec
 from ayder.formats.json_depth import TOO_DEEP, nests_too_deeply
 from ayder.formats.lenient_json import as_utf8, describe_json_error, with_line
 from ayder.formats.rfc3339 import parse_time
+from ayder.formats.struct_types import field_names
 from ayder.http.bounded_cache import BoundedCache
 from ayder.http.errors import abbreviated
 from ayder.http.messages import EVENT_STREAM
 from ayder.http.parsing.field_errors import describe_field_error
-from ayder.http.parsing.suggestions import PARAMETERS, is_delay_name, is_typo
+from ayder.http.parsing.suggestions import nearest_name
 from ayder.model.errors import AyderError, ErrorCode
-from ayder.model.records import NO_PARTITION
 
 _PERCENT = ord("%")
+_PLUS = ord("+")
 _BROKEN_ESCAPE = re.compile(rb"%(?![0-9A-Fa-f]{2})")
 _TO_QUOTED_PRINTABLE = bytes.maketrans(b"%+", b"= ")
 _INTEGER = re.compile(rb"-?[0-9]{1,19}")
@@ -40,6 +41,8 @@ _PAGE = re.compile(rb"\*/\*|application/(\*|octet-stream|x-ndjson)|.*json", re.D
 _INT64_MAX = (1 << 63) - 1
 _FIELD_MESSAGE = re.compile(r"Object (missing required|contains unknown) field `([^`]*)`")
 _PATH_SUFFIX = re.compile(r" - at `(?:key in )?\$\.?([^`]*)`$")
+_FIELD_NAME = re.compile(r"(?:^|\.)([^.\[]+)")
+"""Finds the names in a path such as ``operations[0].produce``."""
 _CACHE_ENTRIES = 1024
 _CACHED_BYTES = 256
 _cached_queries: BoundedCache[bytes, dict[bytes, bytes]] = BoundedCache(_CACHE_ENTRIES)
@@ -61,7 +64,7 @@ def parse_query(raw: bytes) -> Mapping[bytes, bytes]:
     for part in raw.split(b"&"):
         if part:
             name, _, value = part.partition(b"=")
-            if name not in PARAMETERS:
+            if _PERCENT in name or _PLUS in name:
                 name = decode_value(name, name)
             parameters.setdefault(name, decode_value(value, name))
     # Do not cache a query with a record key or an idempotency key. It rarely repeats, and an erased key must not stay in memory.
@@ -107,22 +110,6 @@ class Query:
     def __init__(self, raw: bytes) -> None:
         self._values = parse_query(raw) if raw else {}
 
-    def refuse(self, name: str, message: str) -> None:
-        """Reject the request if it has the parameter ``name``. Use this for unsupported parameters that are unsafe to ignore."""
-        if name.encode() in self._values:
-            raise invalid(name, message)
-
-    def refuse_delay(self, message: str) -> None:
-        """Reject the request with ``message`` if it asks for a non-zero delay. For endpoints that cannot delay records."""
-        for name, value in self._values.items():
-            if name.startswith((b"d", b"D")) and value.strip(b"0.") and is_delay_name(name):
-                raise invalid(name.decode("latin-1"), message)
-
-    def refuse_partition(self, message: str) -> None:
-        """Reject ``partition`` on an endpoint that always reads all partitions. The value -1 counts as absent."""
-        if self.integer("partition", NO_PARTITION, least=NO_PARTITION) != NO_PARTITION:
-            raise invalid("partition", message)
-
     def require_value(self, name: str, message: str) -> None:
         """Reject the request if the parameter is present but empty. Use this where treating it as absent would be unsafe."""
         if self._values.get(name.encode()) == b"":
@@ -148,7 +135,7 @@ class Query:
 
     def flag(self, name: str) -> bool:
         """Return ``True`` for ``1`` or ``true``, and ``False`` for ``0``, ``false`` or an absent or empty parameter."""
-        raw = self._values.get(name.encode(), b"")
+        raw = self._values.get(name.encode(), b"").lower()
         if raw in (b"", b"0", b"false"):
             return False
         if raw in (b"1", b"true"):
@@ -166,18 +153,15 @@ class Query:
             raise invalid(name, f"must be at most {max_bytes} bytes, got {len(value)}")
         return value
 
-    def text(self, name: str, default: str = "", *, choices: tuple[str, ...] = ()) -> str:
-        """Return the value as UTF-8 text, which must be one of ``choices`` if those are given."""
+    def text(self, name: str, default: str = "") -> str:
+        """Return the value as UTF-8 text."""
         raw = self._values.get(name.encode(), b"")
         if not raw:
             return default
         try:
-            value = raw.decode()
+            return raw.decode()
         except UnicodeDecodeError:
             raise invalid(name, "must be UTF-8") from None
-        if choices and value not in choices:
-            raise invalid(name, f"must be one of {', '.join(choices)}")
-        return value
 
 
 def accepted(accept: bytes) -> list[bytes]:
@@ -215,15 +199,6 @@ def decode_struct(kind: type[_S], body: bytes) -> _S:
     """Decode a JSON body as a struct of this type. Raises ``AyderError`` as ``decode_json`` does."""
     struct: _S = decode_json(decoder_for(kind).decode, body)
     return struct
-
-
-class _NoFields(msgspec.Struct, forbid_unknown_fields=True):
-    pass
-
-
-def require_no_fields(body: bytes) -> None:
-    """Raise ``AyderError`` unless the body is empty or an empty JSON object."""
-    decode_struct(_NoFields, body or b"{}")
 
 
 def decode_json(decode: Callable[[bytes], Any], body: bytes, in_steps: Callable[[bytes], Any] | None = None) -> Any:
@@ -266,17 +241,8 @@ def refused_field(message: str, kind: Any = None) -> AyderError:
     field_path = f"{path}.{field}" if path else field
     if problem == "missing required":
         return AyderError(ErrorCode.MISSING_FIELDS, f"{field_path}: is required", parameter=field_path)
-    is_top_level = not path.strip("[]0123456789")
-    if is_top_level:
-        for name in sorted(_field_names(kind)):
-            if is_typo(field.encode(), name.encode()):
-                return invalid(field_path, f"unknown field; did you mean {name}?")
-    return invalid(field_path, "unknown field")
-
-
-def _field_names(kind: Any) -> set[str]:
-    """Return the field names of a struct, or of all structs in a union or list type."""
-    return set(getattr(kind, "__struct_encode_fields__", ())).union(*map(_field_names, get_args(kind)))
+    meant = nearest_name(field, field_names(kind, _FIELD_NAME.findall(path)))
+    return invalid(field_path, f"unknown field; did you mean {meant}?" if meant else "unknown field")
 
 
 def check_depth(body: bytes) -> None:

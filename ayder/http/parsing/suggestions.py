@@ -1,15 +1,13 @@
-"""Detects misspelt query parameters, paths and topic names, and suggests the intended ones.
+"""Suggests what a client meant by an unknown parameter, field, path or topic name.
 
-A typo is one extra, missing or changed letter, or two adjacent letters swapped. Typos are detected only for parameters of at
-least five letters, because shorter names are too similar to each other. Parameters that affect the result of a write are also
-recognised in other naming styles (``idempotencyKey``) and without their unit (``ttl``). For other parameters, such variants
-(``timeout`` for ``timeout_ms``) are ignored, because that does no harm.
+A typo is one extra, missing or changed letter, or two adjacent letters swapped.
 """
 
 from __future__ import annotations
 
 import re
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
+from difflib import SequenceMatcher
 from functools import lru_cache
 from itertools import islice
 from typing import Final, NamedTuple
@@ -18,29 +16,17 @@ from ayder.broker.state.topics import TopicCatalogue, no_such_topic
 from ayder.http.authentication.auth import DESCRIBE, Principal
 from ayder.model.errors import AyderError, ErrorCode
 
-PARAMETERS: Final = frozenset(
-    b"ack after after_b64 cas consistency cursor decimal deliver_after_ms deliver_at dry_run encoding end_marker end_offset epoch"
-    b" format forward from group idempotency_key key key_b64 key_field lease_ms limit max_bytes metadata missing offset"
-    b" partition plain prefetch prefix problems raw raw_key receipt redirect since sizes skip_lost start_event state states"
-    b" ticket timeout_ms timing topic topic_id ttl_ms until values version wait_ms watch worker Action durable"
-    b" linearizable_timeout_ms".split()
-)
-"""The parameters whose misspellings are rejected. Do not add new ones: earlier releases accepted their misspellings.
-
-The last two are unused, but clients of ayder's C predecessor may send them.
-"""
-_UNSAFE_TO_IGNORE: Final = frozenset(b"cas idempotency_key key key_field ttl_ms".split())
-"""Parameters that are dangerous to ignore: a retry could apply twice, or a key could be overwritten or never expire."""
 OWN_DELAY_PREFIX: Final = b"ayder-del"
 """The start of the headers that delay a record, and of their likely misspellings."""
 _DELAY_NAME: Final = re.compile(
     rb"(delay(ed|by|for|until)?|deliver(y)?(after|at|in|delay|time))(ms|millis(econds)?|s|secs?|seconds)?"
 )
-_MIN_LETTERS: Final = 5
+_MIN_SIMILARITY: Final = 0.7
+"""The share of their letters that two names must have in common. ``ttl`` and ``ttl_ms`` have 0.75."""
+_MAX_NAME_LENGTH: Final = 64
 _MIN_TOPIC_LETTERS: Final = 3
 _MAX_TOPICS: Final = 300
 """Maximum number of topics to compare. Clients poll for topics that do not exist yet, so the search must be cheap."""
-_LONGEST: Final = max(map(len, PARAMETERS)) + 1
 _MAX_SEGMENTS: Final = 8
 _BUDGET: Final = 2
 """Maximum cost of the differences between a path and a suggestion. A typo or a missing path parameter costs 1. An extra segment
@@ -60,20 +46,19 @@ def is_typo(given: bytes, right: bytes) -> bool:
     return swapped or wrong[1:] == wanted or wrong == wanted[1:] or wrong[1:] == wanted[1:]
 
 
-def suggest_parameters(name: bytes) -> tuple[bytes, ...]:
-    """Return the parameters of which an unknown name may be a misspelling."""
-    return _suggest_parameters(name) if len(name) <= _LONGEST else ()
+def nearest_name(given: str, known: Iterable[str]) -> str | None:
+    """Return the known name that is most like an unknown one, or ``None`` if none is close. Of equals, the first wins."""
+    letters = _letters(given[:_MAX_NAME_LENGTH].encode(errors="replace"))
+    similarities = {name: _similarity(letters, _letters(name.encode())) for name in known}
+    close = [name for name, similarity in similarities.items() if similarity >= _MIN_SIMILARITY]
+    return max(close, key=similarities.__getitem__, default=None)
 
 
-@lru_cache(1024)
-def _suggest_parameters(name: bytes) -> tuple[bytes, ...]:
-    letters = _letters(name)
-    return tuple(
-        right
-        for right in sorted(PARAMETERS)
-        if (len(right) >= _MIN_LETTERS and is_typo(name, right))
-        or (right in _UNSAFE_TO_IGNORE and letters in (_letters(right), _letters(right.removesuffix(b"_ms"))))
-    )
+def _similarity(given: bytes, known: bytes) -> float:
+    similarity = SequenceMatcher(None, given, known).ratio()
+    if is_typo(given, known) or (is_delay_name(given) and is_delay_name(known)):
+        return max(similarity, _MIN_SIMILARITY)
+    return similarity
 
 
 def is_delay_name(name: bytes) -> bool:

@@ -1,93 +1,159 @@
-"""Rejects the query parameters, values and bodies that an endpoint would not act on.
+"""Rejects the parameters, values, bodies and conditions that a route would not act on, before its handler runs.
 
 The node cannot tell a harmless extra from a misspelt condition or filter, so it carries out no request that it understands only
-in part. The parameters that the C predecessor's clients send are declared in ``shared_parameters.EVERYWHERE``.
+in part (guarantee H-14). What a route understands follows from its declaration, and from ``shared_parameters.EVERYWHERE``.
+
+Routes that need no token are not checked, because SQS clients, webhook senders and probes add parameters of their own.
+
+Each function raises ``AyderError`` (invalid_request).
 """
 
 from __future__ import annotations
 
 import re
-from collections.abc import Iterable
+from collections.abc import Iterable, Mapping
 from typing import Final
 
-from ayder.http.parsing.parameter_types import Header, Parameter
-from ayder.http.parsing.params import decode_value, invalid
-from ayder.http.parsing.shared_parameters import EVERYWHERE
-from ayder.http.parsing.suggestions import is_delay_name, suggest_parameters
+from ayder.formats.struct_types import field_names
+from ayder.http.messages import Request
+from ayder.http.parsing.parameter_types import Flag, Header, Parameter
+from ayder.http.parsing.params import Query, decode_value, invalid, parse_query
+from ayder.http.parsing.shared_parameters import EVERYWHERE, POLYFILL_EVENT_ID, TICKET, TIMING
+from ayder.http.parsing.suggestions import nearest_name
+from ayder.http.router import Route
 
-CONDITION_HEADERS: Final = frozenset({b"if-match", b"if-none-match"})
-_NO_PARTITION: Final = (b"partition", b"-1")
-_APPEND_ADVICE: Final = "only a transaction can check it; see Optimistic append in ayder docs transactions"
-_ANY_VALUE: Final = "[^&]*+"
-"""A regular expression for any parameter value. ``*+`` is a possessive ``*``, which never backtracks."""
+_CONDITIONS: Final = {b"if-match": "If-Match", b"if-none-match": "If-None-Match", b"if-unmodified-since": "If-Unmodified-Since"}
+CONDITION_HEADERS: Final = frozenset(_CONDITIONS)
+"""The preconditions that can forbid a write (RFC 9110 section 13.1)."""
+_NO_PARTITION: Final = b"partition=-1"
+"""How the C predecessor's clients say that they name no partition. It counts as absent on every route."""
+_NO_BODY: Final = re.compile(rb"\s*+(?:\{\s*+\}|null)?\s*+")
+_NEEDLESS_ESCAPE: Final = re.compile(rb"%(?:2[DE]|3[0-9]|[46][1-9A-F]|[57][0-9A]|5F)", re.IGNORECASE)
+"""Matches an escaped letter, digit, hyphen, dot or underscore."""
 _MAX_QUOTED_BYTES: Final = 40
 """Maximum length of a name from the client that an error repeats."""
 
 
 class KnownParameters:
-    """The query parameters of one endpoint: the given ones, and those that every endpoint accepts."""
+    """The query parameters of one endpoint: the given ones, and those that every endpoint accepts.
 
-    def __init__(self, parameters: Iterable[Parameter]) -> None:
-        # An endpoint declares its request headers as parameters too, but they do not belong in the query.
-        own = [parameter for parameter in parameters if not isinstance(parameter, Header)]
-        self._listed = ", ".join(sorted(parameter.name for parameter in own)) or "none"
-        self._by_name = {parameter.name.encode(): parameter for parameter in (*own, *EVERYWHERE)}
+    ``is_stream`` says whether the response is an event stream. ``elsewhere`` maps the names that the endpoint takes outside the
+    query string to their place, such as ``the path``.
+    """
 
-        self.is_ordinary = _ordinary_query_pattern(self._by_name).fullmatch
-        """Given a query string, returns a match if it certainly passes ``check``, which is much slower, and has no ``timing``."""
+    def __init__(
+        self, parameters: Iterable[Parameter], *, is_stream: bool = False, elsewhere: Mapping[str, str] | None = None
+    ) -> None:
+        self._own = [parameter for parameter in parameters if not isinstance(parameter, Header)]
+        common = (*EVERYWHERE, TICKET) if is_stream else EVERYWHERE
+        self._by_name = {parameter.name: parameter for parameter in (*self._own, *common)}
+        self._is_stream = is_stream
+        self._elsewhere = elsewhere or {}
 
-    def check(self, query: bytes, *, is_stream: bool) -> None:
-        """Raise ``AyderError`` (invalid_request) if the endpoint would ignore a part of this query string."""
-        values: dict[bytes, bytes] = {}
-        for pair in filter(None, query.split(b"&")):
-            raw_name, _, raw_value = pair.partition(b"=")
+        self.is_ordinary = _pattern_of(filter(self._stands_alone, self._by_name.values())).fullmatch
+        """Given a query string, returns a match if ``prepare``, which is much slower, would neither reject nor change it."""
+
+    @classmethod
+    def of(cls, route: Route, is_stream: bool) -> KnownParameters:
+        elsewhere = {name: "the JSON body" for kind in route.request_types for name in field_names(kind)}
+        elsewhere |= dict.fromkeys(route.path_names, "the path")
+        return cls(route.parameters, is_stream=is_stream, elsewhere=elsewhere)
+
+    def prepare(self, request: Request) -> None:
+        """Check a request's query string, and rewrite the request so that it says the same in the usual way."""
+        self.check(request.query)
+        # Some code searches the query string without parsing it, and would miss ``ttl%5Fms`` (RFC 3986 section 6.2.2.2).
+        request.query = _NEEDLESS_ESCAPE.sub(lambda escape: bytes.fromhex(escape[0][1:].decode()), request.query)
+        event_id = parse_query(request.query).get(POLYFILL_EVENT_ID.name.encode())
+        if event_id and not request.header(b"last-event-id"):
+            request.headers = {**request.headers, b"last-event-id": event_id}
+
+    def check(self, raw_query: bytes) -> None:
+        """Reject a query string unless the endpoint acts on all of it."""
+        given = self._parameters_in(raw_query)
+        query = Query(raw_query)
+        settings = {parameter.name: parameter.setting(query) for parameter in given}
+        for parameter in given:
+            if settings[parameter.name]:
+                self._require_effect(parameter, settings)
+
+    def _parameters_in(self, raw_query: bytes) -> list[Parameter]:
+        """Return the parameters of a query string. Reject one that is unknown, lacks its value or has two."""
+        values = parse_query(raw_query)
+        given = {}
+        for pair in filter(None, raw_query.split(b"&")):
+            raw_name, has_value, raw_value = pair.partition(b"=")
             name = decode_value(raw_name, raw_name)
             value = decode_value(raw_value, name)
-            if name not in self._by_name and (name, value) != _NO_PARTITION:
-                shown = name[:_MAX_QUOTED_BYTES].decode("utf-8", "replace")
-                raise invalid(shown, f"there is no such parameter; {self._advice(name)}")
-            if values.setdefault(name, value) != value:
-                raise invalid(name.decode(), "must not be repeated")
-
-        for name, parameter in self._by_name.items():
-            if not (value := values.get(name, b"")):
+            shown = name[:_MAX_QUOTED_BYTES].decode("utf-8", "replace")
+            if value != values[name]:
+                raise invalid(shown, "must not be repeated")
+            if name + b"=" + value == _NO_PARTITION:
                 continue
-            if parameter.needs and values.get(parameter.needs.encode()) not in (b"1", b"true"):
-                raise invalid(parameter.name, f"needs {parameter.needs}=1")
-            if parameter.only_for_pages and is_stream:
-                raise invalid(parameter.name, "is not a parameter of an event stream")
-            if parameter.one_of and value.lower().decode("latin-1") not in parameter.one_of:
-                raise invalid(parameter.name, f"must be one of {', '.join(parameter.one_of)}")
 
-    def _advice(self, name: bytes) -> str:
-        if name == b"expected_offset":
-            return _APPEND_ADVICE
-        if is_delay_name(name) and b"deliver_after_ms" in self._by_name:
-            return "did you mean deliver_after_ms (milliseconds) or deliver_at?"
-        for meant in suggest_parameters(name):
-            if meant in self._by_name:
-                return f"did you mean {meant.decode()}?"
-        return f"this endpoint takes {self._listed}"
+            parameter = self._by_name.get(shown)
+            if parameter is None:
+                raise invalid(shown, self._explain_unknown(shown))
+            if not value and parameter.if_empty:
+                raise invalid(shown, f"must not be empty: {parameter.if_empty}")
+            if not has_value and isinstance(parameter, Flag):  # its sender means 1, whereas an empty flag means 0
+                raise invalid(shown, f"needs a value, as in {shown}=1")
+            given[shown] = parameter
+        return list(given.values())
+
+    def _require_effect(self, parameter: Parameter, settings: Mapping[str, str]) -> None:
+        if not self._suits_response(parameter):
+            problem = "does not apply to an event stream" if self._is_stream else "applies only to an event stream"
+            raise invalid(parameter.name, problem)
+        if parameter.needs:
+            name, _, wanted = parameter.needs.partition("=")
+            setting = settings.get(name, "")
+            if not setting or wanted not in ("", setting):
+                raise invalid(parameter.name, f"needs {parameter.needs}")
+        for name in parameter.excludes:
+            if settings.get(name):
+                raise invalid(name, f"cannot be combined with {parameter.name}")
+
+    def _suits_response(self, parameter: Parameter) -> bool:
+        return not (parameter.only_for_pages if self._is_stream else parameter.only_for_streams)
+
+    def _stands_alone(self, parameter: Parameter) -> bool:
+        """Return whether a valid value is all that a parameter needs. The application acts on the last two itself."""
+        is_unconditional = self._suits_response(parameter) and not (parameter.needs or parameter.excludes)
+        return is_unconditional and parameter.name not in (TIMING.name, POLYFILL_EVENT_ID.name)
+
+    def _explain_unknown(self, name: str) -> str:
+        own = sorted(parameter.name for parameter in self._own if self._suits_response(parameter))
+        meant = nearest_name(name, [*own, *self._elsewhere, *self._by_name])
+        if meant in self._by_name:
+            return f"there is no such parameter; did you mean {meant}?"
+        if meant in self._elsewhere:
+            return f"there is no such parameter; give {meant} in {self._elsewhere[meant]}"
+        return f"there is no such parameter; this endpoint takes {', '.join(own) or 'none'}"
+
+
+def _pattern_of(parameters: Iterable[Parameter]) -> re.Pattern[bytes]:
+    """Return a pattern for the query strings that have only these parameters, each at most once and with a valid value."""
+    pairs = []
+    for parameter in parameters:
+        name = re.escape(parameter.name)
+        values = parameter.valid_values if parameter.if_empty else f"{parameter.valid_values}|"
+        pairs.append(f"{name}=(?:{values})(?![^&])(?!.*&{name}=)")  # the value ends here, and the name does not come again
+    pairs.append(f"{_NO_PARTITION.decode()}(?![^&])(?!.*&partition=)")
+    return re.compile(f"(?:(?:{'|'.join(pairs)})&?)*+".encode(), re.DOTALL)
 
 
 def require_no_body(body: bytes) -> None:
-    """Raise ``AyderError`` (invalid_request) for a body that was sent to an endpoint that takes none. ``{}`` counts as none."""
-    if body.strip() not in (b"", b"{}", b"null"):
+    """Reject the body of a request to an endpoint that takes none. Some clients always send ``{}`` or ``null``."""
+    if not _NO_BODY.fullmatch(body):
         raise invalid("body", "this endpoint takes none; conditions and options go in the query string")
 
 
-def _ordinary_query_pattern(parameters: dict[bytes, Parameter]) -> re.Pattern[bytes]:
-    """Return a pattern for the query strings whose ``name=value`` pairs are all valid on their own, and are not repeated.
-
-    For a parameter ``a`` with any value and a parameter ``b`` with the values ``x`` and ``y``, it accepts a subset of
-    ``((a=[^&]*|b=(x|y))(&|$))*``.
-    """
-    pair_patterns = []
-    for name, parameter in parameters.items():
-        if name == b"timing" or parameter.needs or parameter.only_for_pages:
-            continue
-        value_pattern = "|".join(parameter.one_of or [_ANY_VALUE])
-        pair_patterns.append(b"%b=(?:%b)(?!.*&%b=)" % (name, value_pattern.encode(), name))
-
-    any_pair = b"|".join(pair_patterns)
-    return re.compile(b"(?:(?:%b)(?:&|$))*+" % any_pair)
+def require_known_conditions(route: Route, request: Request) -> None:
+    """Reject a write that has a precondition which its route does not check. A cache may add one to any read."""
+    if route.scope is None or route.read_only or not request.has_any_header(CONDITION_HEADERS):
+        return
+    declared = {parameter.name for parameter in route.parameters if isinstance(parameter, Header)}
+    for header, name in _CONDITIONS.items():
+        if name not in declared and request.header(header) is not None:
+            raise invalid(name, "this endpoint cannot check that condition; for conditional writes, see ayder docs transactions")

@@ -23,7 +23,7 @@ from ayder.http.handlers.consume.start_offsets import require_stored
 from ayder.http.handlers.consume.tail import LAST_EVENT_ID
 from ayder.http.messages import Request
 from ayder.http.parsing.parameter_types import Integer, Limit, Text
-from ayder.http.parsing.params import Query, invalid, parse_query, wants_stream
+from ayder.http.parsing.params import Query, invalid, parse_query
 from ayder.http.parsing.shared_parameters import CONSISTENCY, ENCODING, EPOCH, POLYFILL_EVENT_ID, START_EVENT, TOPIC_ID
 from ayder.model.matching import NO_CONDITIONS, Matcher
 
@@ -39,11 +39,11 @@ _FROM = Text(
     "from",
     "Start position in each partition: earliest, latest, tail:N, time:RFC3339 or, with key, last:N. Not with offset",
 )
-_LIMIT = Limit("Maximum number of records", most=MAX_LIMIT)
+_LIMIT = Limit("Maximum number of records", most=MAX_LIMIT, only_for_pages=True)
 _MAX_BYTES = Integer(
     "max_bytes", "Maximum total size of the records; the first record may exceed it", least=1, most=MAX_PAGE_BYTES
 )
-_WAIT_MS = Integer("wait_ms", "Maximum time to wait for the first record")
+_WAIT_MS = Integer("wait_ms", "Maximum time to wait for the first record", only_for_pages=True)
 READ_PARAMETERS = (
     _FROM,
     _LIMIT,
@@ -79,7 +79,7 @@ class ReadOptions(msgspec.Struct, frozen=True):
     matcher: Matcher | None = None
     """The filter, if the request has one. With bounds it is never ``None``, but may have no conditions."""
     names_bounds: bool = False
-    """Whether the query has ``since``, ``until`` or ``end_offset``. They are parsed only for a page."""
+    """Whether the query has ``since``, ``until`` or ``end_offset``."""
     bounds: Bounds = NO_BOUNDS
     has_strict_bounds: bool = False
     start_event: bool = False
@@ -118,7 +118,7 @@ _cached_options: BoundedCache[bytes, ReadOptions] = BoundedCache(_CACHE_ENTRIES)
 def read_options(request: Request, *, names_partition: bool = False) -> ReadOptions:
     """Parse the read options of a request. Raise ``AyderError`` (invalid_request) if one is invalid."""
     options = _cached_options.get(request.query) or _parse(request.query)
-    if options.names_bounds and not wants_stream(request.header(b"accept") or b""):
+    if options.names_bounds:
         return _with_bounds(options, request, names_partition)
     return options
 

@@ -16,7 +16,12 @@ IDEMPOTENCY_KEY: Final = Bytes("idempotency_key", "Retries with the same key and
 KEY: Final = Bytes("key", "The record's key")
 DELAY_MS: Final = Integer("deliver_after_ms", "Delay before queues deliver the record", most=MAX_DELAY_MS)
 DELIVERY_TIME: Final = Text("deliver_at", "Earliest time at which queues deliver the record, in RFC 3339 format")
-TOMBSTONE: Final = Flag("tombstone", "1: the record is a tombstone, which says that its key was deleted")
+TOMBSTONE: Final = Flag(
+    "tombstone",
+    "1: the record is a tombstone, which says that its key was deleted",
+    needs="key",
+    if_empty="send 1 for a tombstone, or else omit it",
+)
 TOMBSTONE_REQUEST_HEADER: Final = Header("Ayder-Tombstone", "Same as the `tombstone` query parameter")
 
 BATCH_KEY: Final = Bytes("key", "The key of every record that has none of its own")
@@ -25,12 +30,17 @@ FORMAT: Final = Text(
     "csv: the body is a CSV file, and each row becomes a record. records: each line is an object with a record's "
     "value, key, headers and partition, as with the content type application/vnd.ayder.records+ndjson. lines: each line is "
     "stored as it is, without detecting JSON or encodings",
-    one_of=("csv", "records", "lines", "ndjson", "jsonl", "json"),
+    choices=("csv", "records", "lines", "ndjson", "jsonl", "json"),
+    any_case=True,
 )
-DECIMAL: Final = Text("decimal", "Decimal notation of the numbers in the CSV file", choices=DECIMALS)
-MISSING: Final = Text("missing", "What markers such as NA become among a CSV file's numbers", choices=("text", "null"))
+DECIMAL: Final = Text("decimal", "Decimal notation of the numbers in the CSV file", choices=DECIMALS, needs="format=csv")
+MISSING: Final = Text(
+    "missing", "What markers such as NA become among a CSV file's numbers", choices=("text", "null"), needs="format=csv"
+)
 KEY_FIELD: Final = Text("key_field", "JSON field or CSV column that holds each record's key")
-KEY_OPTIONAL: Final = Flag("key_optional", "Store a record without a key if key_field finds none, instead of rejecting the batch")
+KEY_OPTIONAL: Final = Flag(
+    "key_optional", "Store a record without a key if key_field finds none, instead of rejecting the batch", needs="key_field"
+)
 
 _OF_ANY_WRITE: Final = (PARTITION, IDEMPOTENCY_KEY, *ACK_PARAMETERS, EPOCH, IDEMPOTENCY_HEADER)
 OF_RECORD: Final = (*_OF_ANY_WRITE, KEY, DELAY_MS, DELIVERY_TIME, *TRACE_HEADERS, PRIORITY, TOMBSTONE, TOMBSTONE_REQUEST_HEADER)

@@ -72,5 +72,8 @@ def has_plain_parameters(handler: Callable[..., Any], query: bytes) -> bool:
 
 
 def has_plain_headers(request: Request) -> bool:
-    """Return whether the response needs no CORS headers or warning. ``AccessCache`` leaves out all other unusual headers."""
+    """Return whether the response needs no CORS headers, and the request has no precondition.
+
+    ``AccessCache`` leaves out all other unusual headers.
+    """
     return all(request.header(name) is None for name in (b"origin", *CONDITION_HEADERS))

@@ -49,7 +49,7 @@ from ayder.http.handlers.queues.routes import (
 )
 from ayder.http.messages import HandlerResult, Request, Response, Work, json_response
 from ayder.http.parsing.parameter_types import Flag, Limit, Text
-from ayder.http.parsing.params import Query, decode_struct, invalid, require_no_fields
+from ayder.http.parsing.params import Query, decode_struct, invalid
 from ayder.http.router import Audit, Route, Scope
 from ayder.model.errors import AyderError, ErrorCode
 from ayder.model.failures import OTHER, Failure
@@ -142,7 +142,6 @@ def resume(context: Context, request: Request, parameters: tuple[bytes, ...]) ->
 def _set_paused(context: Context, request: Request, parameters: tuple[bytes, ...], *, is_paused: bool) -> HandlerResult:
     require_ready(context)
     topic, queue = queue_in_path(context, parameters)
-    require_no_fields(request.body)
     if is_paused:
         require_workers(queue, "stop them instead")
 

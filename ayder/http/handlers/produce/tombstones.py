@@ -1,0 +1,56 @@
+"""The short ways to produce a tombstone: the parameter ``tombstone=1`` and the request header ``Ayder-Tombstone: 1``.
+
+Both stand for the *long header*, ``Ayder-Header-Ayder-Tombstone``, which sets the record header like any other. A node of
+0.14.0 knows only that one, and would store an update. Each function raises ``AyderError`` (invalid_request).
+"""
+
+from __future__ import annotations
+
+from typing import Final
+
+import attrs
+
+from ayder.http.context import ProduceContext
+from ayder.http.handlers.produce.parameters import TOMBSTONE, TOMBSTONE_REQUEST_HEADER
+from ayder.http.messages import Request
+from ayder.http.parsing.params import Query, invalid
+from ayder.http.router import Match
+from ayder.model.commands import LEVEL_9
+from ayder.model.records import TOMBSTONE_HEADER
+
+PLAIN_HEADER: Final = TOMBSTONE_HEADER.encode()
+_LONG_HEADER: Final = b"ayder-header-" + PLAIN_HEADER
+
+
+def add_long_header(request: Request) -> None:
+    request.headers = {_LONG_HEADER: b"1", **request.headers}
+
+
+def lacks_long_header(headers: dict[bytes, bytes]) -> bool:
+    """Return whether the plain header asks for a tombstone, and the long one does not."""
+    return _is_set(headers.get(PLAIN_HEADER)) and _LONG_HEADER not in headers
+
+
+def protect_from_older_leader(context: ProduceContext, request: Request) -> None:
+    """On a follower, make sure that the leader stores a tombstone if a request asks for one, whichever release it runs."""
+    is_tombstone = _is_set(request.header(PLAIN_HEADER)) or (
+        b"tombstone" in request.query and TOMBSTONE.read(Query(request.query))
+    )
+    if is_tombstone and context.on_node().broker.state.level < LEVEL_9:
+        add_long_header(request)
+        # A redirect cannot add that header to the client's request.
+        request.route = Match(attrs.evolve(request.route.route, always_forward=True), request.route.parameters)
+
+
+def reject_in_batch(request: Request) -> None:
+    if _is_set(request.header(PLAIN_HEADER)):
+        advice = f'in a batch of typed records, give each tombstone the header "{TOMBSTONE_HEADER}":"1"'
+        raise invalid(TOMBSTONE_REQUEST_HEADER.name, f"applies to single records only; {advice}")
+
+
+def _is_set(value: bytes | None) -> bool:
+    if value is None or value.lower() in (b"0", b"false"):
+        return False
+    if value.lower() not in (b"1", b"true"):
+        raise invalid(TOMBSTONE_REQUEST_HEADER.name, "must be 1 or 0")
+    return True
