@@ -53,7 +53,6 @@ class BootstrapNode(ReportingNode):
 
         reports = self.memory.reports
         still_damaged = {name for name, report in reports.items() if report.damaged}
-        # A peer of an older release never sends a report. Any message removes it from ``unheard``, so it is not awaited forever.
         silent = {name for name in self.rollback.unheard(self._other_voters) if name not in reports}
         return [name for name in self._other_voters if name in still_damaged or name in silent]
 

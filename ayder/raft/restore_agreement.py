@@ -43,10 +43,10 @@ class RestoreAgreement:
     """The end of the most complete log. A stale node votes only for a candidate whose log reaches it."""
 
 
-def restore_agreement(node_id: NodeId, membership: Membership, reports: Mapping[NodeId, PeerReport]) -> RestoreAgreement | None:
-    """Return the conditions under which the stale node ``node_id`` may vote again, or ``None`` if it must wait.
+def restore_agreement(membership: Membership, reports: Mapping[NodeId, PeerReport]) -> RestoreAgreement | None:
+    """Return the conditions under which a stale node may vote again, or ``None`` if it must wait.
 
-    ``reports`` holds the latest report from each node, including this one. In a report, ``damaged`` means that the sender has
+    ``reports`` holds the latest report from each node, including that one. In a report, ``damaged`` means that the sender has
     lost synced data, and ``copied`` that this is only because it is stale. A node that is not damaged is *intact*.
     """
     voters = membership.all_voters
@@ -56,29 +56,15 @@ def restore_agreement(node_id: NodeId, membership: Membership, reports: Mapping[
     has_lost_disk = any(report.damaged and not report.copied for report in voter_reports)
     if has_lost_disk:
         return None  # the lost disk may have had an acknowledged entry that no other has
+    intact = [report.sender for report in voter_reports if not report.damaged]
+    if membership.has_quorum(intact):
+        return None  # they can elect a leader, which repairs the stale nodes
 
     most_complete = max(log_end(report) for report in voter_reports)
     last_term, _ = most_complete
     newest_term = max(last_term, *(report.term for report in voter_reports))
     # A stale node may have forgotten its vote in any term up to the newest, so it must not vote in those again.
-    agreement = RestoreAgreement(term=newest_term + 1, min_log_end=most_complete)
-
-    intact = [report for report in voter_reports if not report.damaged]
-    if not membership.has_quorum([report.sender for report in intact]):
-        return agreement
-
-    # A majority is intact, so normally it elects a leader, which repairs this node, and no agreement is needed.
-    #
-    # The exception is a cluster with nodes of a release before 0.10.0. Such a node, if stale, reports itself as intact as soon as
-    # it has an agreement, but still votes only for the most complete log. If no intact node has that log, no leader can be
-    # elected. This node must then resume if it has that log itself, so that it can be the candidate.
-    has_complete_log = log_end(reports[node_id]) == most_complete
-    has_intact_candidate = any(log_end(report) == most_complete for report in intact)
-    # An entry of the newest term shows that it has a leader. This node may then be ahead only because the others' reports are
-    # older than that leader's latest entries.
-    has_leader = last_term == newest_term
-    is_needed_as_candidate = has_complete_log and not has_intact_candidate and not has_leader
-    return agreement if is_needed_as_candidate else None
+    return RestoreAgreement(term=newest_term + 1, min_log_end=most_complete)
 
 
 def log_end(report: PeerReport) -> LogEnd:

@@ -22,7 +22,7 @@ B, C = report("b", 20, term=7), report("c", 90, last_term=4)
 
 
 def test_with_every_voter_present_the_most_complete_log_is_chosen() -> None:
-    assert restore_agreement("b", VOTERS, {"a": WHOLE, "b": B, "c": C}) == RestoreAgreement(8, (5, 30))
+    assert restore_agreement(VOTERS, {"a": WHOLE, "b": B, "c": C}) == RestoreAgreement(8, (5, 30))
 
 
 @pytest.mark.parametrize(
@@ -35,26 +35,14 @@ def test_with_every_voter_present_the_most_complete_log_is_chosen() -> None:
     ids=["one is away", "the whole ones repair it", "a disk was emptied"],
 )
 def test_otherwise_the_nodes_wait(reports: dict[str, PeerReport]) -> None:
-    assert restore_agreement("b", VOTERS, reports) is None
+    assert restore_agreement(VOTERS, reports) is None
 
 
-@pytest.mark.parametrize(
-    ("term_of_others", "last_index", "expected"),
-    [(6, 31, RestoreAgreement(7, (5, 31))), (6, 30, None), (5, 31, None)],
-    ids=["they await its log", "they have its log", "their leader has sent it an entry since they reported"],
-)
-def test_a_stale_node_among_a_majority_that_may_vote(term_of_others, last_index, expected) -> None:
-    others = {name: report(name, 30, term=term_of_others, copied=False) for name in "ab"}
-    assert restore_agreement("c", VOTERS, others | {"c": report("c", last_index)}) == expected
-
-
-def test_beside_an_intact_majority_a_node_with_a_shorter_log_waits_for_a_repair() -> None:
-    five = Membership(voters=tuple("abcde"))
-    reports = {name: report(name, 30, term=6, copied=False) for name in "abc"} | {"d": report("d", 31), "e": report("e", 20)}
-    assert restore_agreement("d", five, reports) == RestoreAgreement(7, (5, 31))
-    assert restore_agreement("e", five, reports) is None
+def test_beside_an_intact_majority_even_the_node_with_the_most_complete_log_waits_for_a_repair() -> None:
+    intact = {name: report(name, 30, term=6, copied=False) for name in "ab"}
+    assert restore_agreement(VOTERS, intact | {"c": report("c", 31)}) is None
 
 
 def test_the_new_term_follows_that_of_entries_whose_term_was_not_synced() -> None:
     reports = {"a": WHOLE, "b": report("b", 20), "c": report("c", 31, last_term=6)}
-    assert restore_agreement("b", VOTERS, reports) == RestoreAgreement(7, (6, 31))
+    assert restore_agreement(VOTERS, reports) == RestoreAgreement(7, (6, 31))

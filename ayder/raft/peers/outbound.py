@@ -51,7 +51,6 @@ from ayder.raft.messages import (
 from ayder.raft.peers.frames import ProtocolError
 from ayder.raft.peers.handshake import (
     HANDSHAKE_BYTES,
-    OLDEST_VERSION,
     Epoch,
     HandshakeReader,
     Hello,
@@ -251,7 +250,6 @@ class OutboundPeer:
                 await self._serve_connection(stream)
             finally:
                 self.connected = False
-                self._version = OLDEST_VERSION
                 self._lost(self.peer)
                 await trio.aclose_forcefully(stream)
 

@@ -147,7 +147,7 @@ async def test_a_segment_that_is_damaged_after_its_arrival_is_fetched_again_alon
 
 @pytest.mark.soak
 async def test_damage_that_the_sender_does_not_notice_is_not_installed(virtual_time, tmp_path, monkeypatch):
-    """Release 0.4.0 computes a snapshot's checksums from the damaged files."""
+    """Without its verification, the leader computes the snapshot's checksums from the damaged files."""
     async with three_nodes(tmp_path, **SETTINGS) as cluster:
         leader, name = cluster.leader, name_of(cluster.followers[0])
         values = await fill(leader, 8)

@@ -1,4 +1,4 @@
-"""Processes with real delays: what the operator sees of a slow link and disk, and where leadership goes, beside old releases."""
+"""Processes with real delays: what the operator sees of a slow link and disk, and where leadership goes."""
 
 import json
 import os

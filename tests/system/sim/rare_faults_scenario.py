@@ -12,7 +12,7 @@ import attrs
 from ayder.model.entries import NodeId
 from ayder.raft.consensus import Consensus, Ready
 from ayder.raft.disk_space import FullDisks
-from ayder.raft.messages import InstallSnapshot, Message, PeerReport, TimeoutNow
+from ayder.raft.messages import InstallSnapshot, Message, TimeoutNow
 from tests.system.sim.knobs import Knobs
 from tests.system.sim.links_scenario import LinkedNode, LinkedWorld
 from tests.system.sim.node import SimNode
@@ -53,16 +53,10 @@ class RareNode(LinkedNode):
     """A node on which faults strike at the worst moments.
 
     Like the driver, it transfers leadership when its disk is full.
-
-    In every third run, the second node is of an early release that neither sends nor understands reports.
     """
 
-    @property
-    def _is_old(self) -> bool:
-        return self.name == "n2" and self.world.seed % 3 == 1
-
     def make_core(self, **arguments: Any) -> Consensus:
-        core = Consensus(**arguments) if self._is_old else super().make_core(**arguments)
+        core = super().make_core(**arguments)
         self._full_disks = FullDisks(core)
         return core
 
@@ -74,11 +68,6 @@ class RareNode(LinkedNode):
         successor = self._full_disks.successor()
         if successor is not None:
             core.transfer_leadership(successor)
-
-    def step(self, message: Message) -> None:
-        is_unknown = isinstance(message, PeerReport) and (self._is_old or not message.run_id)
-        if not is_unknown:
-            super().step(message)
 
     def step_core(self, message: Message) -> None:
         """Sometimes install a snapshot so slowly that the leader offers another meanwhile."""

@@ -4,9 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from ayder.raft import peer_reports
 from ayder.raft.repair import Repair
-from ayder.raft.restore_agreement import RestoreAgreement, log_end, restore_agreement
 from tests.support.soak import short_and_long
 from tests.system.sim.mutant import Mutant, applied
 from tests.system.sim.oracle import Oracle
@@ -33,16 +31,10 @@ def _repaired_by_the_agreement_alone(self, *arguments):
     return _is_due(self, *arguments) or (self.damaged and self.agreement is not None)
 
 
-def _agree_whatever_the_own_log(node_id, membership, reports) -> RestoreAgreement | None:
-    stale = [report for report in reports.values() if report.copied]
-    return restore_agreement(max(stale, key=log_end).sender, membership, reports)
-
-
-RULES_OF_0_9_0 = Mutant(
+FORGOTTEN_AGREEMENT = Mutant(
     "a restart forgets the restore agreement",
     (
         (Repair, "is_due", _repaired_by_the_agreement_alone),
-        (peer_reports, "restore_agreement", _agree_whatever_the_own_log),
         (Oracle, "repaired", lambda *_: None),  # which would notice the early repair, before any write is lost
     ),
 )
@@ -61,11 +53,11 @@ def losses(seeds):
 
 
 def test_the_loss_with_a_stale_majority_is_found():
-    with applied(RULES_OF_0_9_0):
+    with applied(FORGOTTEN_AGREEMENT):
         assert True in losses(range(200))
 
 
 @pytest.mark.soak
 def test_the_loss_with_a_stale_minority_is_found():
-    with applied(RULES_OF_0_9_0):
+    with applied(FORGOTTEN_AGREEMENT):
         assert False in losses(seed for seed in range(400) if knobs_of(seed).nodes == 5)
