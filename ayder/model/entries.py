@@ -6,6 +6,7 @@ See figure 2 of the extended Raft paper, and section 3 of the Raft thesis.
 from __future__ import annotations
 
 import enum
+from typing import NamedTuple
 
 import attrs
 
@@ -35,6 +36,13 @@ class LogEntry:
     kind: EntryKind
     log_time_ms: int
     payload: bytes
+
+
+class TermEnd(NamedTuple):
+    """A term, and the index of its last applied entry."""
+
+    term: Term
+    last_index: LogIndex
 
 
 @attrs.frozen(slots=True)

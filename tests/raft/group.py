@@ -7,7 +7,7 @@ from typing import Any
 from ayder.model.entries import EntryKind, HardState, LogEntry, NodeId
 from ayder.raft.consensus import Consensus
 from ayder.raft.messages import AppendEntries, Message, Outbound
-from ayder.raft.progress import Limits, ReadRange
+from ayder.raft.progress import Limits, ReadRange, SendSnapshot
 from tests.system.sim.disk import Disk
 
 __all__ = ["Group", "entries", "make_disk"]
@@ -56,7 +56,7 @@ class Group:
                 core.persisted()
                 sent += ready.messages
             for peer in list(core.leadership.progress) if core.leadership else []:
-                while (plan := core.next_append(peer)) is not None:
+                while (plan := self.next_append(name, peer)) is not None:
                     if isinstance(plan, ReadRange):
                         plan = core.append_read(plan, disk.read(plan.first, plan.last))
                     assert isinstance(plan, AppendEntries), plan
@@ -66,6 +66,9 @@ class Group:
                 break
         self.sent += sent
         return sent
+
+    def next_append(self, name: NodeId, peer: NodeId) -> AppendEntries | ReadRange | SendSnapshot | None:
+        return self.cores[name].next_append(peer)
 
     def step(self, name: NodeId, message: Message) -> list[Outbound]:
         """Deliver one message and return the messages sent as a result."""

@@ -81,8 +81,7 @@ def run_kv_chaos(
 ) -> Findings:
     """Inject ``faults`` in order, or random faults for ``seconds``. The history, data and logs stay in ``directory``.
 
-    With ``old_code`` (see ``Cluster.mix_releases``), only watchers connect to the old node, because release 0.2.0 mixes up the
-    conditions of puts on a connection that a client reuses.
+    For ``old_code``, see ``Cluster.mix_releases``.
     """
     with Cluster(
         directory, size, stable_leader=False, http__default_produce_timeout_ms=PRODUCE_TIMEOUT_MS, logging__level="info"
@@ -98,10 +97,7 @@ class _Run:
         self._faults = faults
         self._seconds = seconds
         self._chance = random.Random(seed)
-        ports = {
-            name: port for name, port in cluster.client_ports.items() if not (cluster.forwards and name in cluster.startup_code)
-        }
-        self._traffic = KvTraffic(seed, ports, directory / "operations.jsonl", cluster.forwards)
+        self._traffic = KvTraffic(seed, cluster.client_ports, directory / "operations.jsonl", cluster.forwards)
         self._watchers = [
             Watcher(f"w{n}", NAMESPACE, cluster.client_ports, random.Random(f"{seed} watcher {n}"), poll=n == 0) for n in range(4)
         ]

@@ -80,7 +80,7 @@ class DivergingWorld(World):
         super().__init__(seed, knobs_of(seed), DivergingNode)
         self._choose = random.Random(f"divergences {seed}")
         self.has_marks = self._choose.random() < 0.5
-        """Whether reports carry the times of some entries. Without them, or if they share no term, only appends show a conflict."""
+        """Whether reports carry the times of some entries. Those can miss a conflict, which appends must then show."""
         self._judge = self.oracle
         self.oracle = cast(Oracle, NullOracle())
         self.keeper = self.nodes[self._choose.choice(self.names)]

@@ -218,6 +218,7 @@ class SimNode:
                 cache_bytes=rng.choice((0, 200, 100_000)),
                 catch_up_entries=8,
             ),
+            applied_terms=self.state.applied_terms,
             **arguments,
         )
         if knobs.flip_every_ms:

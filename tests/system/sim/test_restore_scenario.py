@@ -2,9 +2,12 @@
 
 from __future__ import annotations
 
+import attrs
 import pytest
 
+from ayder.raft import peer_reports
 from ayder.raft.repair import Repair
+from ayder.raft.restore_agreement import restore_agreement
 from tests.support.soak import short_and_long
 from tests.system.sim.mutant import Mutant, applied
 from tests.system.sim.oracle import Oracle
@@ -31,10 +34,16 @@ def _repaired_by_the_agreement_alone(self, *arguments):
     return _is_due(self, *arguments) or (self.damaged and self.agreement is not None)
 
 
+def _agree_beside_an_intact_majority(membership, reports):
+    intact = {name: attrs.evolve(report, damaged=True, copied=True) for name, report in reports.items() if not report.damaged}
+    return restore_agreement(membership, reports | intact)
+
+
 FORGOTTEN_AGREEMENT = Mutant(
     "a restart forgets the restore agreement",
     (
         (Repair, "is_due", _repaired_by_the_agreement_alone),
+        (peer_reports, "restore_agreement", _agree_beside_an_intact_majority),
         (Oracle, "repaired", lambda *_: None),  # which would notice the early repair, before any write is lost
     ),
 )
