@@ -6,7 +6,7 @@ groups:
       - alert: AyderDown
         expr: up{job="ayder"} == 0
         for: 1m
-        annotations: {summary: "{{ $labels.instance }} is unreachable"}
+        annotations: {summary: "{{ $labels.instance }} is unreachable, or rejects the scraper's token"}
       - alert: AyderNotReady
         expr: ayder_ready == 0
         for: 5m

@@ -1,5 +1,5 @@
 #!/bin/sh
-# make-secrets.sh DIR NODE...   Create a CA, peer certificates and a client token for a cluster.
+# make-secrets.sh DIR NODE...   Create a CA, peer certificates and client tokens for a cluster.
 #
 #   DIR/authority/   ca-key.pem (signs certificates; no node needs it), ca.pem, token (plain text)
 #   DIR/scraper/     token (plain text; it can only read the metrics)

@@ -1,7 +1,7 @@
 #!/bin/sh
 # make-secret.sh DIR [NODES]   Print the nodes' Secret: sh make-secret.sh DIR | kubectl apply -f -
 #
-# The Secret holds the token's SHA-256 and a certificate and key per node (default: 3, or as many as DIR has).
+# The Secret holds the tokens' SHA-256, the scraper's token, and a certificate and key per node (default: 3, or as many as DIR has).
 # DIR/authority keeps the CA key and the plain-text token; see make-secrets.sh. Rerun with the same DIR to renew
 # certificates, add nodes or set another CLUSTER_TOKEN.
 set -eu

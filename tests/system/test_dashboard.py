@@ -180,8 +180,12 @@ def test_losses_before_a_groups_first_scrape_raise_an_alert_but_old_ones_do_not(
 
 
 @needs_promtool
-def test_prometheus_accepts_its_file() -> None:
-    done = run("promtool", "check", "config", str(DEPLOY / "prometheus.yml"))
+def test_prometheus_accepts_its_file(tmp_path: Path) -> None:
+    """``promtool`` opens the token's file, which exists only in the container."""
+    shutil.copy(DEPLOY / "alerts.yml", tmp_path)
+    (tmp_path / "token").write_text("a token")
+    (tmp_path / "prometheus.yml").write_text((DEPLOY / "prometheus.yml").read_text().replace("/run/ayder/", ""))
+    done = run("promtool", "check", "config", str(tmp_path / "prometheus.yml"))
     assert done.returncode == 0, done.stdout + done.stderr
 
 

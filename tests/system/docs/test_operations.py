@@ -84,6 +84,7 @@ def with_queue_problems(machines: Machines) -> None:
 def with_prometheus(machines: Machines) -> None:
     incidents.cluster_of_the_guide(machines)
     (machines.machines / machines.here / "etc/prometheus").mkdir()
+    machines.program("chown", 'test "$1" = prometheus && test -f "$2"')
     machines.program("mail", "cat > mail.txt")
 
 

@@ -55,7 +55,6 @@ def scraping(directory, ports):
         yield stack.enter_context(_server(directory, cache_ports))
 
 
-@contextlib.contextmanager
 def _server(directory, ports):
     (port,) = free_ports(1)
 
@@ -67,6 +66,12 @@ def _server(directory, ports):
         {"job_name": "ayder", "static_configs": [*nodes, target(ports["n1"], cluster="other", instance="n2")]},
         {"job_name": "prometheus", "static_configs": [target(port, cluster="shop")]},
     ]
+    return running_prometheus(directory, jobs, port)
+
+
+@contextlib.contextmanager
+def running_prometheus(directory, jobs, port=None):
+    port = port or free_ports(1)[0]
     (directory / "prometheus.yml").write_text(json.dumps({"global": {"scrape_interval": "1s"}, "scrape_configs": jobs}))
     command = [PROMETHEUS, "--config.file=prometheus.yml", "--storage.tsdb.path=tsdb", f"--web.listen-address=127.0.0.1:{port}"]
     with (directory / "prometheus.log").open("w") as log, subprocess.Popen(command, cwd=directory, stderr=log) as process:
