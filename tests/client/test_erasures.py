@@ -6,8 +6,9 @@ import pytest
 import trio
 
 from ayder.client import AsyncClient, Client, Invalid, NotFound
-from ayder.client.erasures import Erasure
+from ayder.client.erasures import Erasure, erase_call
 from ayder.client.testing import Node
+from tests.client.fake_cluster import FakeCluster, answer
 from tests.support.waiting import HANG_S
 
 
@@ -52,3 +53,10 @@ def test_the_async_client_can_erase(ayder_node: Node) -> None:
             assert await erasure.wait(HANG_S) and (await ayder.erasure(erasure.id)).done
 
     trio.run(main)
+
+
+def test_an_erasure_may_wait_for_readers_for_most_of_an_explicit_timeout():
+    cluster = FakeCluster(a=[answer(200, {"id": 7})])
+    cluster.run(cluster.policy().execute(erase_call("k", "t", {}, 60)))
+    assert "timeout_ms=60000" in cluster.asked[0].url
+    assert cluster.asked[0].silence_s == 60

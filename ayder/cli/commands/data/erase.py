@@ -34,7 +34,7 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
     parser.add_argument(
         "--stored", metavar="NAMESPACE/KEY", action="append", default=[], help="also erase this KV key (repeatable)"
     )
-    parser.add_argument("--force", action="store_true", help="erase even a tombstone that a group or a query has not read")
+    parser.add_argument("--force", action="store_true", help="do not wait for readers that still need the key's tombstone")
     parser.add_argument("--wait", action="store_true", help="wait until the data is gone from the disks of all nodes")
     parser.add_argument("--id", metavar="ID", type=int, help="show the progress of an earlier erasure instead of starting one")
 
@@ -80,7 +80,7 @@ def _start(node: Node, options: Options) -> Any:
         body["force"] = True
     if options.curl:
         return node.json(json_call("POST", path_of("broker", "erase"), body, {"encoding": "b64"}))
-    return node.run(lambda policy: policy.execute(erase_request(body)))
+    return node.run(lambda policy: policy.execute(erase_request(body, policy.explicit_timeout(None))))
 
 
 def _encoded(key: str) -> str:

@@ -1,19 +1,26 @@
-"""Finds the groups and continuous queries that have yet to read a tombstone which an erasure is about to remove.
+"""Waits for the groups and continuous queries that have yet to read a tombstone which an erasure is about to remove.
 
-An erased record has no key, so such a reader never learns of the deletion, and a copy that it keeps elsewhere keeps the row.
+An erased record has no key, so such a reader would never learn of the deletion, and a copy that it keeps would keep the row.
 A query with ``by_record_key`` and an output topic can turn any record into a tombstone, so for it any unread record counts.
 
-The erasure waits for those readers that may have read the key, and is then refused. The others have no copy, and get a warning.
+A reader that has not finished the tombstone is in one of these states:
 
-The search runs just before the erasure, while the readers go on. It notes the offsets of all groups and queries first, and only
-then reads records. So if a query passes a tombstone on meanwhile, it is found in the query's input or in its output.
+* *Given*: a worker holds the tombstone's lease, or a running consumer has been sent it. The erasure does not wait, because that
+  handler may be its caller.
+* *Holding*: it has read an earlier record of the key, or one that is gone or cannot be searched. The erasure waits, and is
+  refused if the reader still holds the key when the time is up.
+* *Running*: a consumer that is not known to hold the key. The erasure waits, because another node may have sent it the key, but
+  then goes ahead.
+* Any other reader has no copy, and the erasure does not wait.
+
+The search runs while the readers go on. It notes the offsets of all groups and queries first, and only then reads records. So if
+a query passes a tombstone on meanwhile, it is found in the query's input or in its output.
 """
 
 from __future__ import annotations
 
-import logging
 from collections import defaultdict
-from collections.abc import Collection, Iterator, Mapping, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from contextlib import suppress
 from functools import partial
 from typing import Final, NamedTuple, Protocol
@@ -21,17 +28,15 @@ from typing import Final, NamedTuple, Protocol
 import attrs
 import trio
 
-from ayder.broker.local_state.group_activity import now_ms
+from ayder.broker.broker import Broker
+from ayder.broker.local_state.group_activity import GroupActivity
 from ayder.broker.queues.dead_lettering.dead_letters import GROUP, TOPIC, is_redrive_queue, redrive_group
 from ayder.broker.queues.restrictions.job_filter import passing_indexes
 from ayder.broker.reading.bounded_search import BoundedSearch
-from ayder.broker.reading.record_reader import Slice
+from ayder.broker.reading.record_reader import Fetcher, Slice
 from ayder.broker.state.partition import Partition
 from ayder.broker.state.queues import Queue
 from ayder.broker.time_slices import TimeSlice
-from ayder.http.access.query_scopes import may_see_query
-from ayder.http.authentication.auth import DESCRIBE, Principal
-from ayder.http.context import Context
 from ayder.model.errors import AyderError
 from ayder.model.matching import HeaderCondition
 from ayder.model.records import TOMBSTONE_HEADER, topic_of
@@ -40,17 +45,8 @@ from ayder.model.runs import HEADERS, decode_headers
 from ayder.schemas.errors import SpecRefused
 from ayder.streams.continuous.plan import decode_spec, stored_inputs
 
-logger = logging.getLogger("ayder.eraser")
-
-_MAX_NAMED: Final = 100
 _POLL_S: Final = 0.2
 _IS_TOMBSTONE: Final = HeaderCondition(TOMBSTONE_HEADER.encode(), values=frozenset(), prefixes=(b"",))
-_UNREAD: Final = "the key's tombstone has not been read by {}"
-_UNCONVERTED: Final = "the key's last record has not been read by {}, which may have to write a tombstone"
-_UNCHECKED: Final = (
-    "an erased tombstone may not have been read by {}, whose backlog could not be searched to its end; "
-    "check any copy that they keep outside ayder"
-)
 
 
 class Reader(NamedTuple):
@@ -66,15 +62,20 @@ class Reader(NamedTuple):
         return f"query {self.name!r}" if self.is_query else f"group {self.name!r} of topic {self.topic!r}"
 
 
-class Lagging(NamedTuple):
-    unread: set[Reader]
-    """The readers that have yet to read a tombstone, or a record that they could turn into one."""
-    unchecked: set[Reader]
+@attrs.frozen
+class Lagging:
+    """The result of a search."""
+
+    unread: set[Reader] = attrs.Factory(set)
+    """The readers that have not been given a tombstone, or a record that they could turn into one."""
+    holding: set[Reader] = attrs.Factory(set)
+    """Those of ``unread`` that may have a copy of the key."""
+    unchecked: set[Reader] = attrs.Factory(set)
     """The other readers whose backlog could not be searched completely."""
 
 
 class _Backlog(Protocol):
-    """The records of one topic that a reader has yet to process."""
+    """The records of one topic that a reader has yet to be given."""
 
     @property
     def reader(self) -> Reader: ...
@@ -91,7 +92,7 @@ class _Backlog(Protocol):
 
 @attrs.frozen
 class _Unread:
-    """The backlog of a consumer group or a query."""
+    """The backlog of a query."""
 
     reader: Reader
     _last_read: Mapping[int, int]
@@ -108,18 +109,40 @@ class _Unread:
 
 
 @attrs.frozen
+class _Uncommitted(_Unread):
+    """The backlog of a consumer group, whose consumers may have been sent more than they have committed."""
+
+    _activity: GroupActivity
+
+    def has(self, partition: Partition, record: Slice) -> bool:
+        is_sent = _offset(record) < self._activity.sent_to_running(self.reader.name, partition.uid)
+        return not is_sent and super().has(partition, record)
+
+    def reached(self, partition: Partition) -> int:
+        return max(self.start(partition), self._activity.sent_to_running(self.reader.name, partition.uid))
+
+
+@attrs.frozen
 class _Unfinished:
     """The backlog of a queue."""
 
     reader: Reader
     _queue: Queue
+    _log_time_ms: int
 
     def start(self, partition: Partition) -> int:
         return _first_unfinished(self._queue, partition)
 
     def has(self, partition: Partition, record: Slice) -> bool:
         is_job = self._queue.filter is None or bool(passing_indexes(self._queue.filter, record))
-        return is_job and _is_for(self.reader, record) and _is_unfinished(self._queue, partition, record)
+        if not is_job or self._is_leased(partition, record):
+            return False
+        return _is_for(self.reader, record) and _is_unfinished(self._queue, partition, record)
+
+    def _is_leased(self, partition: Partition, record: Slice) -> bool:
+        records = self._queue.in_flight.get(partition.uid)
+        job = None if records is None else records.state_of(_offset(record))
+        return job is not None and job.lease != 0 and job.until_ms > self._log_time_ms
 
     def reached(self, partition: Partition) -> int:
         records = self._queue.in_flight.get(partition.uid)
@@ -170,12 +193,26 @@ def _is_unfinished(queue: Queue | None, partition: Partition, record: Slice) -> 
     return records is None or bool(records.unfinished_among([_offset(record)]))
 
 
-async def find_lagging(context: Context, topic_ids: Collection[int], keys: set[bytes]) -> Lagging:
-    """Return the readers of these topics that have yet to read a tombstone of one of the ``keys``."""
-    lagging = Lagging(unread=set(), unchecked=set())
+async def wait_for_readers(
+    broker: Broker, fetcher: Fetcher, topic_ids: Collection[int], keys: set[bytes], wait_s: float
+) -> Lagging:
+    """Wait for the *holding* and *running* readers of these topics, for at most ``wait_s``. Return the last search."""
     if not keys:
-        return lagging
-    backlogs = await _backlogs_by_topic(context, set(topic_ids))
+        return Lagging()
+    deadline = trio.current_time() + wait_s
+    while True:
+        backlogs = await _backlogs_by_topic(broker, set(topic_ids))
+        lagging = await _find_unread(broker, fetcher, backlogs, keys)
+        lagging.holding.update(await _find_holding(broker, fetcher, backlogs, keys, lagging.unread))
+        must_wait = lagging.holding or any(_is_running(broker, reader) for reader in lagging.unread)
+        if not must_wait or trio.current_time() + _POLL_S >= deadline:
+            return lagging
+        await trio.sleep(_POLL_S)
+
+
+async def _find_unread(broker: Broker, fetcher: Fetcher, backlogs: Mapping[int, Sequence[_Backlog]], keys: set[bytes]) -> Lagging:
+    """Return the readers whose backlog has a tombstone of one of the ``keys``."""
+    lagging = Lagging()
 
     def note_tombstones(partition: Partition, piece: Slice, indexes: list[int]) -> bool:
         records = [Slice(piece.cached, index, index + 1) for index in indexes]
@@ -191,9 +228,9 @@ async def find_lagging(context: Context, topic_ids: Collection[int], keys: set[b
                 waiting = [backlog for backlog in waiting if backlog.reader not in lagging.unread]
         return not waiting
 
-    search = BoundedSearch(context.fetcher)
+    search = BoundedSearch(fetcher)
     given_up = set[int]()
-    for partition, within in await _ranges_to_search(context, backlogs):
+    for partition, within in await _ranges_to_search(broker, backlogs):
         if partition.uid in given_up:
             continue
         is_searched = await search.visit(partition, within, keys, partial(note_tombstones, partition))
@@ -205,35 +242,22 @@ async def find_lagging(context: Context, topic_ids: Collection[int], keys: set[b
     return lagging
 
 
-async def wait_for_readers(
-    context: Context, topic_ids: Collection[int], keys: set[bytes], wait_s: float
-) -> tuple[Lagging, set[Reader]]:
-    """Wait for the readers that have read a key but not its tombstone. Return the last search, and those that are left.
-
-    A running consumer is waited for in any case, because it may have read more than it has committed.
-    """
-    deadline = trio.current_time() + wait_s
-    while True:
-        lagging = await find_lagging(context, topic_ids, keys)
-        holders = await _holders(context, topic_ids, keys, lagging.unread) if lagging.unread else set()
-        must_wait = holders or any(_is_running(context, reader) for reader in lagging.unread)
-        if not must_wait or trio.current_time() + _POLL_S >= deadline:
-            return lagging, holders
-        await trio.sleep(_POLL_S)
-
-
-async def _holders(context: Context, topic_ids: Collection[int], keys: set[bytes], readers: set[Reader]) -> set[Reader]:
+async def _find_holding(
+    broker: Broker, fetcher: Fetcher, backlogs: Mapping[int, Sequence[_Backlog]], keys: set[bytes], readers: set[Reader]
+) -> set[Reader]:
     """Return those of the ``readers`` that have read one of the keys, or a record that is gone or cannot be searched."""
-    holders = set[Reader]()
-    search = BoundedSearch(context.fetcher)
-    for topic_id, of_topic in (await _backlogs_by_topic(context, set(topic_ids))).items():
-        topic = context.broker.state.catalogue.by_id.get(topic_id)
-        backlogs = [backlog for backlog in of_topic if backlog.reader in readers]
-        for partition in () if topic is None or not backlogs else topic.partitions:
-            stop = max(backlog.reached(partition) for backlog in backlogs)
-            first = await _first_possible(search, partition, stop, keys)
-            holders.update(backlog.reader for backlog in backlogs if backlog.reached(partition) > first)
-    return holders
+    holding = set[Reader]()
+    search = BoundedSearch(fetcher)
+    for topic_id, of_topic in backlogs.items():
+        topic = broker.state.catalogue.by_id.get(topic_id)
+        candidates = [backlog for backlog in of_topic if backlog.reader in readers]
+        if topic is None or not candidates:
+            continue
+        for partition in topic.partitions:
+            reached = [(backlog.reached(partition), backlog.reader) for backlog in candidates]
+            first = await _first_possible(search, partition, max(offset for offset, _ in reached), keys)
+            holding.update(reader for offset, reader in reached if offset > first)
+    return holding
 
 
 async def _first_possible(search: BoundedSearch, partition: Partition, stop: int, keys: set[bytes]) -> int:
@@ -248,28 +272,26 @@ async def _first_possible(search: BoundedSearch, partition: Partition, stop: int
     return min(found) if is_known else 0
 
 
-def _is_running(context: Context, reader: Reader) -> bool:
-    topic = context.broker.state.catalogue.by_name.get(reader.topic)
-    if reader.is_query or topic is None:
-        return False
-    activity = context.broker.group_activity
-    has_members = activity.members.count_reading(reader.name, {topic.topic_id}, now_ms())
-    return bool(has_members or activity.unshared.running(reader.name, topic.topic_id, now_ms()))
+def _is_running(broker: Broker, reader: Reader) -> bool:
+    topic = broker.state.catalogue.by_name.get(reader.topic)
+    return not reader.is_query and topic is not None and broker.group_activity.has_consumers(reader.name, topic.topic_id)
 
 
-async def _backlogs_by_topic(context: Context, topic_ids: set[int]) -> dict[int, list[_Backlog]]:
-    state = context.broker.state
+async def _backlogs_by_topic(broker: Broker, topic_ids: set[int]) -> dict[int, list[_Backlog]]:
+    state = broker.state
     topics = state.catalogue.by_id
     backlogs = defaultdict[int, list[_Backlog]](list)
     time_slice = TimeSlice()
 
     committed, _ = state.groups.share()
-    uncommitted = context.broker.group_activity.uncommitted
+    uncommitted = broker.group_activity.uncommitted
     for group in set(uncommitted).union(*map(state.groups.of_topic, topic_ids)):
         offsets = committed.get(group, {})
         for topic_id in topic_ids.intersection([*map(topic_of, offsets), *uncommitted.get(group, ())]):
             if topic_id in topics and state.queues.for_workers(topic_id, group) is None:
-                backlogs[topic_id].append(_Unread(Reader(False, group, topics[topic_id].name), offsets))
+                backlogs[topic_id].append(
+                    _Uncommitted(Reader(False, group, topics[topic_id].name), offsets, broker.group_activity)
+                )
         await time_slice.next_if_over()
 
     for stream in list(state.streams.by_name.values()):
@@ -292,19 +314,19 @@ async def _backlogs_by_topic(context: Context, topic_ids: set[int]) -> dict[int,
                 continue
             reader = Reader(False, queue.group, topics[topic_id].name)
             if not queue.is_for_consumers:
-                backlogs[topic_id].append(_Unfinished(reader, queue))
+                backlogs[topic_id].append(_Unfinished(reader, queue, broker.now_ms()))
             if (dead := state.catalogue.by_name.get(queue.settings.dead_letter)) is not None:
                 progress = state.queues.by_name.get((dead.topic_id, redrive_group(queue.group)))
                 backlogs[dead.topic_id].append(_DeadLetters(reader, progress))
     return backlogs
 
 
-async def _ranges_to_search(context: Context, backlogs: Mapping[int, Sequence[_Backlog]]) -> list[tuple[Partition, range]]:
+async def _ranges_to_search(broker: Broker, backlogs: Mapping[int, Sequence[_Backlog]]) -> list[tuple[Partition, range]]:
     """Divide the unread records where each backlog starts. The newest come first, so that a long backlog hides no short one."""
     ranges = []
     time_slice = TimeSlice()
     for topic_id, of_topic in backlogs.items():
-        topic = context.broker.state.catalogue.by_id.get(topic_id)
+        topic = broker.state.catalogue.by_id.get(topic_id)
         for partition in () if topic is None else topic.partitions:
             stop = partition.next_offset
             starts = {max(backlog.start(partition), partition.log_start_offset) for backlog in of_topic}
@@ -314,28 +336,3 @@ async def _ranges_to_search(context: Context, backlogs: Mapping[int, Sequence[_B
                     stop = start
             await time_slice.next_if_over()
     return sorted(ranges, key=lambda found: found[0].next_offset - found[1].start)
-
-
-def lagging_warnings(context: Context, principal: Principal, lagging: Lagging) -> Iterator[str]:
-    """Yield the warnings for an erasure's response. They are logged too, because a retry could not find the tombstones again."""
-    converting = {reader for reader in lagging.unread if reader.makes_tombstones}
-    for text, readers in ((_UNREAD, lagging.unread - converting), (_UNCONVERTED, converting), (_UNCHECKED, lagging.unchecked)):
-        if not readers:
-            continue
-        logger.warning("%s", text.format(_listed(readers)))
-        visible = {reader for reader in readers if _may_see(context, principal, reader)}
-        names = [_listed(visible)] if visible else []
-        if visible != readers:
-            names.append("groups or queries that are hidden from this token")
-        yield text.format(", and ".join(names))
-
-
-def _listed(readers: Collection[Reader]) -> str:
-    names = ", ".join(map(str, sorted(readers)[:_MAX_NAMED]))
-    return names if len(readers) <= _MAX_NAMED else f"{names} and {len(readers) - _MAX_NAMED:,} more"
-
-
-def _may_see(context: Context, principal: Principal, reader: Reader) -> bool:
-    if reader.is_query:
-        return principal.allows("admin") or may_see_query(principal, context.broker.state.streams.by_name.get(reader.name))
-    return principal.allows(DESCRIBE, reader.topic)
