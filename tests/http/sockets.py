@@ -9,7 +9,7 @@ from typing import Any
 import trio
 
 from ayder.config.settings import HttpConfig
-from ayder.http.connection.listener import HttpServer, serve_http
+from ayder.http.connection.listener import HttpServer
 from tests.http.toy import Seen, Toy, read_answers
 
 GET = b"GET / HTTP/1.1\r\nHost: a\r\n\r\n"
@@ -20,7 +20,7 @@ PATIENCE_S = 30.0
 @contextlib.asynccontextmanager
 async def serving(application: Toy, **settings: Any) -> AsyncIterator[HttpServer]:
     async with trio.open_nursery() as nursery:
-        yield await nursery.start(serve_http, application, HttpConfig(port=0, **settings))
+        yield await nursery.start(HttpServer(application, HttpConfig(port=0, **settings)).serve)
         nursery.cancel_scope.cancel()
 
 

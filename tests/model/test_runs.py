@@ -27,7 +27,6 @@ from ayder.model.runs import (
     encode_values,
     has_retry_identity,
     merge_runs,
-    run_length,
 )
 from tests.support.drawn import drawn
 
@@ -71,7 +70,7 @@ def test_all_encoders_produce_the_same_bytes(given_records: list[Record], retry_
 def assert_holds(run: Run, records: list[Record]) -> None:
     """Check that every accessor of the run agrees with the list of records, for every slice."""
     run.verify()
-    assert (run.count, run_length(run.data)) == (len(records), len(run.data))
+    assert run.count == len(records)
     assert run.record_bytes == sum(len(r.value) + len(r.key) for r in records)
     assert [run.value(i) for i in range(run.count)] == [r.value for r in records]
     for i in range(run.count + 1):

@@ -14,6 +14,7 @@ def cleaner_of(broker, checkpoints):
         state=broker.state,
         driver=SimpleNamespace(),
         store=broker.store,
+        capabilities=broker.capabilities,
         proposals=broker.proposals,
         proposer=broker.proposer,
         erased=broker.erased,
@@ -23,6 +24,8 @@ def cleaner_of(broker, checkpoints):
         collectable_index=0,
         clock_ms=lambda: 0,
         supervisor=Supervisor(),
+        known_damage=broker.known_damage,
+        connected_peers=list,
     )
 
 

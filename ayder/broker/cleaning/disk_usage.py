@@ -16,7 +16,7 @@ import trio
 from ayder.broker.state.machine import StateMachine
 from ayder.config.settings import Config
 from ayder.storage.interface import LogStore
-from ayder.storage.internal_capabilities import reserve_of
+from ayder.storage.reserve import Reserve
 
 _RECOUNT_S: Final = 1.0
 _MIN_NAMED_SHARE: Final = 0.1
@@ -67,6 +67,7 @@ class DiskUsage:
     _config: Config
     _state: StateMachine
     _store: LogStore
+    _reserve: Reserve | None
     _other_bytes: int = 0
     """The used space of the file system at the last ``measure``, apart from the node's own files."""
     _sizes: Sizes = Sizes(0, 0, 0, 0, 0)
@@ -75,7 +76,7 @@ class DiskUsage:
     def measure(self) -> None:
         """Find out how much space other files take. Runs in a worker thread."""
         data_dir = self._config.storage.data_dir
-        reserve = reserve_of(self._store)
+        reserve = self._reserve
         if reserve is None:
             return
         with suppress(OSError):  # such as a checkpoint that is replaced meanwhile

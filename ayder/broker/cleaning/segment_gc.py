@@ -20,7 +20,6 @@ import attrs
 
 from ayder.model.errors import CorruptLog, DamagedSegment
 from ayder.model.records import partition_uid
-from ayder.storage.capabilities import frees_space
 from ayder.storage.interface import CompactingLogStore, LogStore, SegmentInfo, StorageFull
 from ayder.supervision import Supervisor
 
@@ -57,6 +56,7 @@ def _log_damage(segment_ids: Sequence[int], damage: CorruptLog) -> None:
 @attrs.frozen(slots=False)
 class SegmentCollector:
     store: LogStore
+    _compacting: CompactingLogStore | None
     starts: LogStarts
     """A topic that is missing has been deleted."""
     live_ratio: float
@@ -66,10 +66,6 @@ class SegmentCollector:
     @cached_property
     def log_starts(self) -> Mapping[int, int]:
         return by_uid(self.starts)
-
-    @cached_property
-    def _compacting(self) -> CompactingLogStore | None:
-        return self.store if frees_space(self.store) else None
 
     def _remaining_bytes(self, info: SegmentInfo) -> int:
         """Estimate a segment's size after garbage collection. One that cannot be examined counts as fully retained."""

@@ -10,8 +10,8 @@ from ayder.client.records import Record, as_bytes
 from ayder.client.requests.plans import Plan
 from ayder.client.requests.retry_policy import Call, RetryPolicy, json_of
 from ayder.client.requests.session import path_segment
+from ayder.client.workers.failing_records import FailingRecord
 from ayder.client.workers.membership import REQUEST_S
-from ayder.client.workers.retries import Failure
 
 CommitFields: TypeAlias = Callable[[Any], dict[str, object]]
 """Returns the JSON object that commits a record."""
@@ -38,7 +38,7 @@ class DeadLetters:
                     raise
             self._checked.add(topic)
 
-    def write(self, record: Record, failure: Failure) -> Plan[None]:
+    def write(self, record: Record, failure: FailingRecord) -> Plan[None]:
         """Copy and commit a record in one transaction. It needs no idempotency key: the node refuses a committed record."""
         commit = {**self._commit_fields(record), "dead_letter": {"attempts": failure.attempts, "reason": failure.reason}}
         if self._configured.get(record.topic) != commit["topic_id"]:  # a recreated topic has lost the setting

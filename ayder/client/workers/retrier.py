@@ -1,4 +1,4 @@
-"""Carries out the decisions of ``retries.py`` in the turns of a consumer that shares.
+"""Carries out the decisions of ``failing_records.py`` in the turns of a consumer that shares.
 
 It keeps no failed record. The turn goes on without that partition, and ends when the pause is over, so that the next turn reads
 the record again from the group's offsets. That skips a record which the handler had committed before it failed.
@@ -20,9 +20,10 @@ from ayder.client.requests.plans import Pause, Plan, until_stopped
 from ayder.client.several_topics import SeveralTopicsReader
 from ayder.client.workers.consumer import BaseConsumer
 from ayder.client.workers.dead_letters import DeadLetters
+from ayder.client.workers.failing_records import FailingRecord, FailingRecords
 from ayder.client.workers.failures import causes, describe
 from ayder.client.workers.membership import REQUEST_S, Membership, TopicPartition, is_rejection
-from ayder.client.workers.retries import Failure, Retries, RetrySettings
+from ayder.client.workers.retry_settings import RetrySettings
 from ayder.client.workers.turn import Turn
 
 _WRITE_RETRY_S = 5.0
@@ -49,21 +50,21 @@ class Retrier(Generic[R]):
         self._reader = reader
         self._membership = membership
         self._dead_letters = dead_letters
-        self._retries = Retries(settings)
+        self._failing = FailingRecords(settings)
         self._now = consumer.now
         self._has_unknown_commit = False
 
     @property
     def due_at(self) -> float:
-        return self._retries.due_at
+        return self._failing.due_at
 
     @property
     def has_paused_partitions(self) -> bool:
-        return bool(self._retries.paused)
+        return bool(self._failing.paused)
 
     def begin(self, turn: Turn[R], owned_since: Mapping[TopicPartition, int]) -> Plan[None]:
-        self._retries.note_assignment(owned_since)
-        self._reader.leave_out(self._retries.paused)
+        self._failing.note_assignment(owned_since)
+        self._reader.leave_out(self._failing.paused)
         if self._dead_letters is not None:
             yield from until_stopped(self._dead_letters.check_setting(topic for topic, _ in owned_since), turn.end)
 
@@ -73,16 +74,15 @@ class Retrier(Generic[R]):
 
     def screen(self, turn: Turn[R], page: Sequence[R]) -> Plan[Sequence[R]]:
         """Drop the records of paused partitions, handle those that must come on their own, and return the others."""
-        retries = self._retries
-        if not retries.has_failures:
+        if not self._failing.has_failures:
             return page
         others = []
         for record in page:
             if turn.end.is_set:
                 break
-            if (record.topic, record.partition) in retries.paused:  # they may have been read before the pause
+            if (record.topic, record.partition) in self._failing.paused:  # they may have been read before the pause
                 continue
-            if retries.note_read(record):
+            if self._failing.note_read(record):
                 yield from self._handle_alone(turn, record)
             else:
                 others.append(record)
@@ -94,7 +94,7 @@ class Retrier(Generic[R]):
         is_skipped = self._consumer.handling.is_skipped
         if is_skipped is not None and is_skipped(record):
             turn.note_handled([record])
-        elif (failure := self._retries.dead_failure(record)) is not None:
+        elif (failure := self._failing.as_dead(record)) is not None:
             yield from self._dead_letter(turn, record, failure)
         elif (error := (yield from self._call(turn, [record]))) is not None:
             raise error
@@ -105,7 +105,7 @@ class Retrier(Generic[R]):
         return error
 
     def _end_turn_if_due(self, turn: Turn[R], *, is_idle: bool) -> None:
-        if not turn.end.is_set and self._retries.resume(self._now(), is_idle=is_idle):
+        if not turn.end.is_set and self._failing.resume(self._now(), is_idle=is_idle):
             turn.end.set()
 
     def _call(self, turn: Turn[R], records: list[R]) -> Plan[Exception | None]:
@@ -127,7 +127,7 @@ class Retrier(Generic[R]):
             self._note_failure(turn, records, error, must_fence=self._has_unknown_commit)
         turn.dismiss_failure()
 
-        if not turn.end.is_set and (failure := self._retries.dead_failure(records[0])) is not None:
+        if not turn.end.is_set and (failure := self._failing.as_dead(records[0])) is not None:
             yield from self._dead_letter(turn, records[0], failure)
         return None
 
@@ -138,23 +138,23 @@ class Retrier(Generic[R]):
     def _note_failure(self, turn: Turn[R], records: Sequence[R], error: Exception, *, must_fence: bool) -> None:
         if must_fence:
             self.must_fence = True
-            self._retries.note_release()
+            self._failing.note_release()
             turn.end.set()
 
         traced = error if error.__traceback__ is not None else None
         if len(records) > 1:
-            self._retries.note_batch_failure(records)
+            self._failing.note_batch_failure(records)
             turn.end.set()
             text = "a batch of %d has failed, so its records come again one at a time: %s"
             logger.warning(text, len(records), describe(error), exc_info=traced)
             return
 
         (record,) = records
-        failure = self._retries.note_failure(record, error, turn.call_began_at, self._now())
-        if failure.is_dead:
-            outcome = f"becomes a dead letter in {self._retries.settings.dead_letter}"
+        failure = self._failing.note_failure(record, error, turn.call_began_at, self._now())
+        if self._failing.as_dead(record) is not None:
+            outcome = f"becomes a dead letter in {self._failing.settings.dead_letter}"
         else:
-            outcome = f"is retried in {self._retries.settings.delay_after(failure.attempts):g} s"
+            outcome = f"is retried in {self._failing.settings.delay_after(failure.attempts):g} s"
             self._leave_out(turn, record)
         text = "attempt %d has failed for %s, which %s: %s"
         logger.error(text, failure.attempts, _position(record), outcome, failure.reason, exc_info=traced)
@@ -162,9 +162,9 @@ class Retrier(Generic[R]):
     def _leave_out(self, turn: Turn[R], failed: R) -> None:
         if not turn.end.is_set:
             turn.drop(lambda record: record.partition == failed.partition and record.topic == failed.topic)
-            self._reader.leave_out(self._retries.paused)
+            self._reader.leave_out(self._failing.paused)
 
-    def _dead_letter(self, turn: Turn[R], record: R, failure: Failure) -> Plan[None]:
+    def _dead_letter(self, turn: Turn[R], record: R, failure: FailingRecord) -> Plan[None]:
         """Write a record's dead letter. If that fails, pause its partition, and try again when the record is next read."""
         try:
             is_written = yield from until_stopped(self._write_after_commit(turn, record, failure), turn.end)
@@ -175,12 +175,12 @@ class Retrier(Generic[R]):
             is_written = False
 
         if is_written:
-            self._retries.note_dead_letter(record)
+            self._failing.note_dead_letter(record)
         elif not turn.end.is_set:
-            self._retries.pause(record, self._now() + _WRITE_RETRY_S)
+            self._failing.postpone_dead_letter(record, self._now() + _WRITE_RETRY_S)
             self._leave_out(turn, record)
 
-    def _write_after_commit(self, turn: Turn[R], record: R, failure: Failure) -> Plan[bool]:
+    def _write_after_commit(self, turn: Turn[R], record: R, failure: FailingRecord) -> Plan[bool]:
         """The dead letter commits the earlier records too, so wait for the supervisor's commit, which flushes their producers."""
         assert self._dead_letters is not None, "no record dies without a dead-letter topic"
         deadline = self._now() + REQUEST_S

@@ -28,7 +28,6 @@ from typing import Any
 import msgspec
 
 from ayder.broker.reading.record_reader import Page, Slice
-from ayder.http.messages import JSON
 from ayder.model.records import partition_of
 from ayder.model.runs import HEADERS, KEYS, TIMESTAMPS, decode_text_headers
 
@@ -97,10 +96,6 @@ def page_fields(page: Page, committed: int | None, extra: bytes = b"") -> bytes:
         page.high_watermark,
         extra,
     )
-
-
-def render_json(page: Page, *, b64: bool, committed: int | None, extra: bytes = b"") -> bytes:
-    return render([page], JSON, b64=b64, fields=page_fields(page, committed, extra))
 
 
 def render_ndjson(page: Page, *, b64: bool) -> bytes:
@@ -242,10 +237,6 @@ def _text_message(offset: int, partition: int, value: bytes, key: bytes, headers
 def record_headers(blob: bytes) -> dict[str, str] | None:
     """Decode one record's headers to text, or return ``None`` if it has none."""
     return decode_text_headers(blob) if blob else None
-
-
-def render_binary(page: Page) -> bytes:
-    return b"".join(binary_parts(page.slices))
 
 
 def binary_parts(slices: list[Slice]) -> list[bytes | memoryview]:

@@ -11,7 +11,7 @@ import math
 from collections.abc import Sequence
 
 from ayder.http.authentication.auth import Principal
-from ayder.http.messages import Headers, Request
+from ayder.http.messages import Request
 from ayder.model.errors import AyderError, ErrorCode
 
 _DAY_S = 86_400
@@ -152,11 +152,3 @@ class RateLimiter:
 def _rate_limited(message: str, *, retry_after: int, limit: int, reset: int) -> AyderError:
     details = {"retry_after": retry_after, "rate_limit": limit, "rate_remaining": 0, "rate_reset": reset}
     return AyderError(ErrorCode.RATE_LIMITED, message, **details)
-
-
-def rate_headers(limit: int, remaining: int, reset: int) -> Headers:
-    return (
-        (b"x-ratelimit-limit", b"%d" % limit),
-        (b"x-ratelimit-remaining", b"%d" % remaining),
-        (b"x-ratelimit-reset", b"%d" % reset),
-    )

@@ -37,10 +37,10 @@ from ayder.raft.driver import Driver
 from ayder.raft.membership import MemberAddress
 from ayder.raft.peers.frames import ProtocolError
 from ayder.raft.peers.network import PeerNetwork, PeerTls
-from ayder.storage.capabilities import can_join_cluster, serves_member
 from ayder.storage.filesystem.directory_lock import LOCK_FILE
 from ayder.storage.filesystem.files import NO_SPACE
 from ayder.storage.interface import LogStore, MemberLogStore, StorageFull
+from ayder.storage.log_capabilities import LogCapabilities
 from ayder.storage.metadata.json_files import MemberFile, OtherMember, load_member, save_member
 from ayder.storage.metadata.start_record import StartFile, StartRecord, begin_start
 from ayder.storage.snapshots.install import IncomingSet
@@ -60,6 +60,7 @@ class ClusterConversion:
     _config: Config
     _driver: Driver
     _store: LogStore
+    _capabilities: LogCapabilities
     _members: MemberDirectory
     _snapshots: NodeSnapshots | None
     _member_file: MemberFile | None
@@ -93,20 +94,22 @@ class ClusterConversion:
         self._nursery = nursery
         self._files = files
         if self._members.network is not None:
-            learner = ClusterIdLearner(self._config, self._driver, self._store, self._members)
+            learner = ClusterIdLearner(self._config, self._driver, self._capabilities.growing, self._members)
             self._supervisor.start_soon(nursery, Task("cluster_id", Policy.FATAL, learner.run))
             await self._supervisor.start(nursery, Task("peer_network", Policy.FATAL, self._members.network.run))
             self._start_tasks(nursery)
 
     def _start_tasks(self, nursery: trio.Nursery) -> None:
-        assert serves_member(self._store), self._store
+        store = self._capabilities.member
+        assert store is not None
         self._supervisor.start_soon(
             nursery,
             Task("member_directory", Policy.RESTART, self._members.run),
-            Task("corruption_watch", Policy.FATAL, partial(_stop_on_corruption, self._store)),
+            Task("corruption_watch", Policy.FATAL, partial(_stop_on_corruption, store)),
         )
         if self._snapshots is not None:
-            space = CatchUpSpace(Path(self._config.storage.data_dir), self._driver, self._store, self._members.peer_status)
+            directory = Path(self._config.storage.data_dir)
+            space = CatchUpSpace(directory, self._driver, store, self._capabilities.repairing, self._members.peer_status)
             self._snapshots.space = space
             self._supervisor.start_soon(nursery, Task("catch_up_space", Policy.RESTART, space.run))
         if self._member_file is not None:
@@ -138,7 +141,7 @@ class ClusterConversion:
         if not self._store.survives_restart:
             reason = "it keeps its log in memory, so after a restart it would come back as an empty standalone node"
             raise AyderError(ErrorCode.NOT_SUPPORTED, f"this node cannot become a member of a cluster: {reason}")
-        if self._snapshots is None or not can_join_cluster(self._store):
+        if self._snapshots is None or self._capabilities.growing is None:
             reason = f"the log store {self._config.storage.log!r} does not support converting a standalone node"
             raise AyderError(ErrorCode.NOT_SUPPORTED, f"this node cannot become a member of a cluster: {reason}")
         if self._driver.refuse_until_ns:
@@ -163,9 +166,9 @@ class ClusterConversion:
 
     async def _prepare(self, endpoint: PeerEndpoint, address: MemberAddress) -> tuple[StartRecord, StartFile | None]:
         """Write the files that a member needs at its next start. They are ignored until the log names another member."""
-        store = self._store
+        store = self._capabilities.growing
         tls = endpoint.tls
-        assert can_join_cluster(store), store
+        assert store is not None
         member_file = MemberFile(
             cluster_id=store.cluster_id,
             advertise_addr=address.advertise_addr,
@@ -226,8 +229,8 @@ class ClusterConversion:
         another to repair its log.
         """
         consensus = self._driver.consensus
-        store = self._store
-        assert self._member_file is not None and can_join_cluster(store)
+        store = self._capabilities.growing
+        assert self._member_file is not None and store is not None
         self._members_changed()
         while True:
             with trio.move_on_at(next_wake(trio.current_time(), _CHECK_INTERVAL_S)):

@@ -16,8 +16,7 @@ from ayder.config.settings import ClusterConfig, Config
 from ayder.model.entries import NodeId
 from ayder.node.cluster.member_directory import MemberDirectory
 from ayder.raft.driver import Driver
-from ayder.storage.capabilities import can_join_cluster
-from ayder.storage.interface import LogStore
+from ayder.storage.interface import GrowingLogStore
 
 logger = logging.getLogger("ayder.node")
 
@@ -25,7 +24,7 @@ logger = logging.getLogger("ayder.node")
 class ClusterIdLearner:
     """Adopts and stores the cluster id on a new node. Does nothing if ``cluster.name`` is set, because that determines the id."""
 
-    def __init__(self, config: Config, driver: Driver, store: LogStore, members: MemberDirectory) -> None:
+    def __init__(self, config: Config, driver: Driver, store: GrowingLogStore | None, members: MemberDirectory) -> None:
         self._driver = driver
         self._store = store
         self._members = members
@@ -38,7 +37,7 @@ class ClusterIdLearner:
         """Handle a peer from ``cluster.nodes`` that addressed this node correctly but has a different cluster id."""
         consensus = self._driver.consensus
         network = self._members.network
-        if self._adopted_id or not consensus.is_blank or network is None or not can_join_cluster(self._store):
+        if self._adopted_id or not consensus.is_blank or network is None or self._store is None:
             return
         if any(status.connected or status.connected_to_us for status in network.status().peers.values()):
             return
@@ -50,5 +49,5 @@ class ClusterIdLearner:
     async def run(self) -> None:
         """Wait until this node adopts another cluster's id, then store the id before any entry from that cluster is written."""
         await self._adopted.wait()
-        assert can_join_cluster(self._store), self._store
+        assert self._store is not None
         await self._driver.between_writes(partial(self._store.join_cluster, self._adopted_id.hex()))

@@ -23,17 +23,6 @@ from ayder.runtime import platform
 T = TypeVar("T")
 
 
-def and_then(first: Callable[[], T], second: Callable[[], None]) -> Callable[[], T]:
-    """Return a function that calls ``first``, then ``second`` unless ``first`` raised, and returns the first result."""
-
-    def both() -> T:
-        result = first()
-        second()
-        return result
-
-    return both
-
-
 class Job(Generic[T]):
     """A call submitted to the writer thread."""
 

@@ -9,7 +9,7 @@ import attrs
 import pytest
 
 from ayder.broker.state.groups import ConsumerGroups
-from ayder.broker.state.in_flight import Failure, InFlightRecords, RowGroup
+from ayder.broker.state.in_flight import InFlightRecords, RowGroup, StoredFailure
 from ayder.broker.state.machine import StateMachine
 from ayder.broker.state.partition import IdempotencyWindow, Partition, Seen
 from ayder.broker.state.queues import Queue, QueueTable
@@ -77,7 +77,7 @@ SAVED = {
         "owner": "worker",
         "cancelled": {7},
         "expedited": {7},
-        "failures": {7: Failure(1, 2, b"reason")},
+        "failures": {7: StoredFailure(1, 2, b"reason")},
     },
 }
 """For each saved field, a value that a new object does not have."""

@@ -14,10 +14,14 @@ import pytest
 
 from ayder.http.handlers import schema_values
 from ayder.schemas.avro.codec import AvroCodec
-from ayder.schemas.avro.encoder import encode_avro
+from ayder.schemas.avro.encoder import AvroEncoder
 from ayder.schemas.errors import Undecodable
 from ayder.schemas.topics import topic_values
 from tests.support.in_process import running, scoped_tokens
+
+
+def encode_avro(schema_text, payload):
+    return AvroEncoder(schema_text).to_binary(payload)
 
 
 def record(name, **fields):

@@ -20,7 +20,7 @@ from typing import Final
 from ayder.broker.queues.dead_lettering.dead_letters import EXPIRED_REASON, LeasedRecord
 from ayder.broker.queues.dead_lettering.record_lookup import look_up
 from ayder.broker.reading.record_reader import Fetcher
-from ayder.broker.state.in_flight import Failure, InFlightRecords
+from ayder.broker.state.in_flight import InFlightRecords, StoredFailure
 from ayder.broker.state.queues import Queue
 from ayder.broker.state.topics import Topic
 from ayder.model.errors import AyderError
@@ -71,7 +71,7 @@ def last_reason(records: InFlightRecords, record: LeasedRecord, now_ms: int) -> 
     return decrypted(failure, record)
 
 
-def decrypted(failure: Failure, record: LeasedRecord) -> str:
+def decrypted(failure: StoredFailure, record: LeasedRecord) -> str:
     return _cipher(record, failure.lease, failure.encrypted).decode("utf-8", "replace")
 
 

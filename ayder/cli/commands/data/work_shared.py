@@ -20,7 +20,7 @@ from ayder.cli.subprocesses import Supervisor
 from ayder.client import Group, PermanentError, Record, reading
 from ayder.client.groups import HANDLER_TIMEOUT_S
 from ayder.client.workers.failures import ChildFailure, HandlerTimeout
-from ayder.client.workers.retries import DEFAULT_BACKOFF_S, RetrySettings
+from ayder.client.workers.retry_settings import DEFAULT_BACKOFF_S, RetrySettings
 from ayder.client.workers.turn import Handling
 
 _COMMIT_S: Final = 1.0

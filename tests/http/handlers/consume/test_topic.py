@@ -11,7 +11,7 @@ import trio
 import trio.testing
 
 from ayder.broker.state.partition import IdempotencyWindow, Partition
-from ayder.http.encoding.pages import render_binary
+from ayder.http.encoding.pages import binary_parts
 from ayder.model.records import partition_uid
 from tests.http.event_collector import EVENT_STREAM
 from tests.http.handlers.rocket_epochs import restart
@@ -90,7 +90,7 @@ async def test_every_format_has_the_records_and_the_cursor() -> None:
         fetcher = client.application._context.fetcher
         partitions = client.node.broker.state.catalogue.by_name["t"].partitions
         pages = [fetcher.from_memory(partition, 0, 9, 999) for partition in partitions]
-        assert binary.body == b"".join(render_binary(page) for page in pages if page is not None)
+        assert binary.body == b"".join(part for page in pages if page is not None for part in binary_parts(page.slices))
         encoded = await client.get(f"{RECORDS}?encoding=b64")
         assert [base64.b64decode(message["value_b64"]).decode() for message in encoded["messages"]] == values(expected)
         assert (await client.call("GET", RECORDS, headers={b"accept": b"text/html"})).status == 406
