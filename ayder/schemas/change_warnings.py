@@ -12,25 +12,16 @@ Readers try at most ``MAX_WRITERS`` versions on a record, and that many versions
 
 from __future__ import annotations
 
-import re
 from functools import partial
-from typing import Final
-
-import trio
 
 from ayder.model.commands import TopicSchema
 from ayder.schemas.avro.ambiguity import ambiguity_warning
 from ayder.schemas.avro.ambiguous_text import text_default_warnings
-from ayder.schemas.codecs import run_schema_work
-from ayder.schemas.registry import CompatibilityResult, SchemaRegistry
+from ayder.schemas.registry import SchemaRegistry
 from ayder.schemas.versions.history import MAX_WRITERS
-from ayder.schemas.versions.subjects import Registered, SchemaContent
-from ayder.schemas.versions.value_changes import field_keys, value_changes
+from ayder.schemas.versions.subjects import SchemaContent
+from ayder.schemas.versions.value_changes import value_changes, versions_to_try
 from ayder.schemas.worker import in_worker
-
-_WRONG_VALUE: Final = re.compile(r"\d is read as (-?\d|True)|belonged to the removed field")
-_MAX_SEARCHED_CHARACTERS: Final = 2 << 20
-"""How much schema text a registration searches for earlier uses of a field's name or number."""
 
 
 async def version_warnings(registry: SchemaRegistry, name: str, content: SchemaContent) -> list[str]:
@@ -40,17 +31,6 @@ async def version_warnings(registry: SchemaRegistry, name: str, content: SchemaC
     if content.type == "avro" and "decimal" in content.text:  # a default such as "0.00" does not mean zero
         warnings += await in_worker(partial(text_default_warnings, content.text))
     return warnings
-
-
-async def misreadings(registry: SchemaRegistry, name: str, content: SchemaContent, verdict: CompatibilityResult) -> list[str]:
-    """Return the reasons to refuse a new version that can read the stored records, but would get other values from them."""
-    latest = verdict.latest_version
-    if verdict.reasons or verdict.version is not None or latest is None:  # a stored version can always be registered again
-        return []
-    if content.type == "avro" or verdict.compatibility not in ("backward", "full"):
-        return []
-    changes = await value_changes(content, await _versions_to_try(registry, name, latest, content))
-    return [change for change in changes if _WRONG_VALUE.search(change)]
 
 
 async def setting_warnings(registry: SchemaRegistry, old: TopicSchema | None, new: TopicSchema | None) -> list[str]:
@@ -76,7 +56,7 @@ async def _stored_value_warnings(registry: SchemaRegistry, name: str, content: S
     latest = _version_before(registry, name, content)
     if latest is None:
         return []
-    earlier = await _versions_to_try(registry, name, latest, content)
+    earlier = await versions_to_try(partial(registry.find, name), latest, content)
     is_used_as_json = any(setting.encoding == "json" for setting in registry.settings_using(name))
     changes = await value_changes(content, earlier, tries_json=is_used_as_json)
     return [f"stored values may change when read with this version: {change}" for change in changes]
@@ -88,51 +68,6 @@ def _version_before(registry: SchemaRegistry, name: str, content: SchemaContent)
     if subject is None or subject.with_digest(content.digest) is not None:
         return None
     return subject.latest.version
-
-
-async def _versions_to_try(registry: SchemaRegistry, name: str, latest: int, content: SchemaContent) -> list[Registered]:
-    """Return the versions whose stored values ``content`` is most likely to change, newest first.
-
-    Trying all versions would take too long, so these are chosen:
-
-    * The recent versions.
-    * The first version, whose values need the most defaults.
-    * For each *field key* (an Avro name or a Protobuf number) that ``content`` adds or drops, the last version that had it. An
-      old alias could otherwise be dropped, or an old number reused, with no warning.
-    """
-    chosen: list[Registered] = []
-    keys_to_find: set[str] = set()
-    searched_characters = 0
-    for number in range(latest, 0, -1):
-        is_recent = latest - number < MAX_WRITERS
-        is_always_tried = is_recent or number == 1
-        is_within_limits = len(chosen) < 2 * MAX_WRITERS and searched_characters < _MAX_SEARCHED_CHARACTERS
-        is_searching = bool(keys_to_find) and is_within_limits
-        if not (is_always_tried or is_searching):
-            continue
-
-        version = registry.find(name, number)
-        if version is None:  # the schema has just been deleted
-            break
-        if number == latest and latest > MAX_WRITERS:  # with fewer versions, all are tried anyway
-            new_keys = await _keys_of(content, with_aliases=True)
-            latest_keys = await _keys_of(version.content, with_aliases=True)
-            keys_to_find = new_keys.symmetric_difference(latest_keys)
-
-        found_keys: set[str] = set()
-        if keys_to_find:
-            # This version is the writer, and Avro ignores a writer's aliases.
-            found_keys = keys_to_find & await _keys_of(version.content, with_aliases=False)
-            keys_to_find -= found_keys
-            searched_characters += len(version.content.text)
-        if is_always_tried or found_keys:
-            chosen.append(version)
-    return chosen
-
-
-async def _keys_of(content: SchemaContent, *, with_aliases: bool) -> set[str]:
-    await trio.lowlevel.checkpoint()  # a name may have many versions
-    return await run_schema_work(partial(field_keys, content, with_aliases=with_aliases), content.text)
 
 
 async def _outdated_producer_warnings(registry: SchemaRegistry, name: str, content: SchemaContent) -> list[str]:

@@ -15,6 +15,8 @@ _MAX_REASON_CHARACTERS: Final = 200
 class Change(NamedTuple):
     path: str
     description: str
+    misread_field: str | None = None
+    """The writer's name for the field, if the change is a misreading of Protobuf (``versions/protobuf_changes.py``)."""
 
 
 def changed(path: str, before: object, after: object) -> Change:

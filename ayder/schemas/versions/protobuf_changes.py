@@ -4,6 +4,12 @@ Each *sample* is a message of the old version, the *writer*. It is encoded, and 
 new one, the *reader*. Any field that differs is a ``Change``. For example, if an ``int64`` field becomes an ``int32``, the sample
 with 2**63 - 1 reads as -1.
 
+A change is a *misreading* if stored bytes lose their value or get another. These changes are not:
+
+* those in the JSON encoding, which arise from renaming a field;
+* those of a field that the bytes do not contain, as when a 0 becomes null because its field becomes ``optional``;
+* an enum value that has been renamed, or that is shown as its number because it has been removed.
+
 Types can be recursive, so each message type is tried on its own, with empty nested messages. Its samples are the empty message,
 one with all fields set, which shows the effect of a ``oneof``, and one for each boundary value of each field.
 """
@@ -26,8 +32,8 @@ from ayder.schemas.versions.subjects import SchemaContent
 
 _BOUNDARIES: Final[dict[int, list[Any]]] = {
     FieldDescriptor.CPPTYPE_BOOL: [False, True],
-    FieldDescriptor.CPPTYPE_INT32: [0, -1, -(2**31), 2**31 - 1],
-    FieldDescriptor.CPPTYPE_INT64: [0, -1, -(2**63), 2**63 - 1],
+    FieldDescriptor.CPPTYPE_INT32: [0, 1, -1, -(2**31), 2**31 - 1],
+    FieldDescriptor.CPPTYPE_INT64: [0, 1, -1, -(2**63), 2**63 - 1],
     FieldDescriptor.CPPTYPE_UINT32: [0, 1, 2**32 - 1],
     FieldDescriptor.CPPTYPE_UINT64: [0, 1, 2**64 - 1],
     FieldDescriptor.CPPTYPE_FLOAT: [0.0, 1.5],
@@ -52,6 +58,13 @@ class _Version:
         self.root: Any = message_called(file, root_name)
         """The type of whole values: the message that was named when the schema was registered, or else its first."""
         self._plain = PlainMessages(pool, ReadOptions(), apply_defaults=True)
+
+    def enum_of(self, field: Any) -> Any:
+        """Return this version's form of the enum that is the type of another version's field, or ``None``."""
+        try:
+            return self.root.file.pool.FindEnumTypeByName(field.enum_type.full_name)
+        except KeyError:
+            return None
 
     def fields_of(self, message: Any) -> dict[str, Any]:
         """Return a message as a query sees it, by the fields' JSON names."""
@@ -122,10 +135,12 @@ class _Comparison:
             before = self._old.fields_of(_read_back(sample, sample.DESCRIPTOR, as_json=as_json))
         except (*LIBRARY_ERRORS, Undecodable):
             return  # a topic would not have accepted it
+        stored_fields = [] if as_json else [field for field, _value in sample.ListFields()]
         try:
             after = self._new.fields_of(_read_back(sample, new_type, as_json=as_json))
         except (*LIBRARY_ERRORS, Undecodable) as error:
-            yield unreadable(new_type.full_name, error)
+            culprit = stored_fields[0].full_name if len(stored_fields) == 1 else None  # each field also has its own samples
+            yield unreadable(new_type.full_name, error)._replace(misread_field=culprit)
             return
 
         for field in fields:
@@ -136,16 +151,42 @@ class _Comparison:
             written = _without_nested_content(field, before.get(field.json_name))
             result = _without_nested_content(successor, after.get(successor.json_name))
             if not is_same(written, result):
-                yield changed(successor.full_name, written, result)
+                is_misread = field in stored_fields and not self._keeps_enum_meaning(field, successor, written, result)
+                misread_field = field.full_name if is_misread else None
+                yield changed(successor.full_name, written, result)._replace(misread_field=misread_field)
             elif successor.name != field.name and self._reuses_number(successor):
-                yield Change(successor.full_name, f"number {field.number} belonged to the removed field {field.name!r}")
+                description = f"number {field.number} belonged to the removed field {field.name!r}"
+                yield Change(successor.full_name, description, misread_field=field.full_name)
+
+    def _keeps_enum_meaning(self, field: Any, successor: Any, written: Any, result: Any) -> bool:
+        """Return whether an enum value differs only because it has been renamed or removed."""
+        if field.enum_type is None or successor.enum_type is None or field.number != successor.number:
+            return False
+        if field.is_repeated and successor.is_repeated and result:  # a sample has one item
+            written = written[0]
+            result = result[0]
+        symbol = field.enum_type.values_by_name.get(written)
+        if symbol is None or not isinstance(result, str | int):
+            return False
+
+        same_name = successor.enum_type.values_by_name.get(written)
+        if same_name is not None:
+            return bool(same_name.number == symbol.number)  # the number has gained an alias, or the name has moved
+        if isinstance(result, int):
+            return True
+        # The number has another name. That is a reuse if the newest earlier version had removed it.
+        newest_enum = self._version(0).enum_of(successor)
+        return newest_enum is None or symbol.number in newest_enum.values_by_number
+
+    def _version(self, age: int) -> _Version:
+        if age not in self._loaded:
+            self._loaded[age] = _Version(self._earlier[age])
+        return self._loaded[age]
 
     def _reuses_number(self, field: Any) -> bool:
         """Return whether a field's number was last used by another field, which was then removed."""
-        for age, content in enumerate(self._earlier):
-            if age not in self._loaded:
-                self._loaded[age] = _Version(content)
-            message_type = self._loaded[age].types.get(field.containing_type.full_name)
+        for age in range(len(self._earlier)):
+            message_type = self._version(age).types.get(field.containing_type.full_name)
             if message_type is None or field.number not in message_type.fields_by_number:
                 continue
 

@@ -57,5 +57,5 @@ async def test_only_real_changes_are_reported(kind, old, new, expected):
     async with running() as client:
         await register(client, "s", old, kind=kind)
         await client.post("/broker/topics", {"name": "t", "schema": {"name": "s", "encoding": "json"}})
-        warnings = (await register(client, "s", new, kind=kind)).get("warnings", [])
+        warnings = (await register(client, "s", new, kind=kind, compatibility="none")).get("warnings", [])
     assert [warning.split(": ")[1] for warning in warnings] == expected, warnings

@@ -157,7 +157,7 @@ class Topic:
 
     def _register(self, name, layout, *, is_used=True):
         body = {"type": self.language, "schema": writer_for(self.language, layout).text}
-        if layout.has_required_field:
+        if layout.has_required_field or (self.language == "proto" and layout is NEW_VERSIONS["retyped"]):
             body["compatibility"] = "none"
         schema_id = self.request("PUT", f"/schemas/{name}", body)["id"]
         if is_used:
