@@ -114,6 +114,7 @@ class TranslatedQuery(Ok):
     request: dict[str, Any]
     limit: int | None
     warnings: list[str]
+    undecided_words: NotRequired[Annotated[list[str], "Unquoted words that were read as text, but may be fields"]]
 
 
 QueryResponse = Annotated[

@@ -59,8 +59,9 @@ function parsed(text) {
 async function definition(text) {
   if (isJson(text)) return parsed(text);
   const options = { body: { query: text }, query: { dry_run: 1 }, exact: true };
-  const { request, limit, warnings } = await call("POST", ["broker", "query"], options);
+  const { request, limit, warnings, undecided_words: [word] = [] } = await call("POST", ["broker", "query"], options);
   const refuse = (message) => new ApiError(400, { message, error: "invalid_request", outcome: "not_applied" });
+  if (word) throw refuse(`no record shows what ${word} means; write '${word}' for the text, or \`${word}\` for the field`);
   if (limit !== null) throw refuse("a continuous query never ends, so it cannot use limit");
   if (request.left && request.window.size_ms === ANY_TIME_MS) throw refuse("a continuous join needs a clause such as within 1h");
   if (request.aggregate?.order_by?.every(({ column }) => column === "window")) delete request.aggregate.order_by;

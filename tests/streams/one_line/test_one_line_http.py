@@ -51,6 +51,20 @@ async def test_unquoted_words() -> None:
             assert [warning and warning in one for one in found.get("warnings", [])] == ([True] if warning else []), condition
 
 
+async def test_a_translation_names_the_words_that_no_record_decides() -> None:
+    async with running() as client:
+        await produce(client, "t", *BILLS)
+        await client.post("/broker/topics", {"name": "empty"})
+        for text, expected in (
+            ("empty where billed != paid or level = info", ["paid", "info"]),
+            ("empty where billed != `paid` and level = 'info' and day > 2026-03-01 and level in (info)", None),
+            ("t where billed != paid and level = info", None),
+            ("t where level = fatal", None),
+            ("t where billed = pad or level != fatal or sender = receiver", ["pad", "fatal", "receiver"]),
+        ):
+            assert (await ask(client, text, query="?dry_run=1")).get("undecided_words") == expected, text
+
+
 @pytest.mark.sampled
 @pytest.mark.parametrize(
     "texts",
