@@ -37,7 +37,6 @@ _PHRASE_WEIGHT: Final = 0.5
 _PAGE_WEIGHTS: Final = {
     "getting-started/": 1.2,
     "guides/": 1.2,
-    "operations/older-releases": 0.6,
     "operations/": 1.1,
     "reference/c-implementation": 0.6,
     "index": 0.4,
