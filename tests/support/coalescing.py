@@ -9,11 +9,12 @@ SUCCESSES = (("route", "/broker/topics/{topic}/produce"), ("status", "200"))
 
 
 @contextlib.contextmanager
-def coalesced_share(url, tls=None):
+def coalesced_share(url, token="dev", tls=None):
     """Yield a function that returns, after the block, the share of the requests within it."""
 
     def counts():
-        with urllib.request.urlopen(f"{url}/metrics", timeout=60, context=tls) as response:
+        scrape = urllib.request.Request(f"{url}/metrics", headers={"Authorization": f"Bearer {token}"})
+        with urllib.request.urlopen(scrape, timeout=60, context=tls) as response:
             series = parse(response.read())
         return only(series, "ayder_http_coalesced_produces_total"), series["ayder_http_route_requests_total"].get(SUCCESSES, 0)
 

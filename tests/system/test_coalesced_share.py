@@ -35,7 +35,7 @@ def share_of(server, url, verify=True, **options):
     with Client(url, token=TOKEN, verify=verify) as client, ThreadPoolExecutor(SENDERS) as threads:
         topic = client.topic("orders")
         topic.create(4)
-        with coalesced_share(f"http://127.0.0.1:{server.port}") as share:
+        with coalesced_share(f"http://127.0.0.1:{server.port}", TOKEN) as share:
             receipts = list(threads.map(lambda number: topic.send({"order": number}, **options), range(SENDERS * SENDS)))
     assert len({(receipt.partition, receipt.offset) for receipt in receipts}) == SENDERS * SENDS
     return share()
@@ -57,7 +57,7 @@ def test_through_nginx(server, tmp_path):
 @pytest.mark.skipif(not shutil.which("javac"), reason="a Java development kit is not installed")
 def test_the_default_client_of_java(server):
     url = f"http://127.0.0.1:{server.port}"
-    with coalesced_share(url) as share:
+    with coalesced_share(url, TOKEN) as share:
         command = ["java", "-XX:TieredStopAtLevel=1", Path(__file__).with_name("Producer.java"), url, TOKEN]
         subprocess.run(command, check=True, timeout=240)
     # It writes a request's head and body separately, and a request is not coalesced if the node reads between the two.

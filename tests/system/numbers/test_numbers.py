@@ -122,7 +122,7 @@ def expected_metrics(cluster):
     status, (payload, kv_bytes) = cluster.wait_agreed(), stored_bytes(cluster)
     index, segments = status.commit_index, cluster.nodes["n1"].segments
     return dict.fromkeys(ZERO.split(), 0) | {
-        "ready": 1, "raft_term": status.term, "raft_voters": 3, "raft_peer_connected": 2, "feature_level": between(3, 8),
+        "ready": 1, "raft_term": status.term, "raft_voters": 3, "raft_peer_connected": 2, "feature_level": between(3, 9),
         "raft_commit_index": scraped_index(index), "raft_applied_index": scraped_index(index),
         "raft_peer_match_index": scraped_index(index, nodes=2),
         "raft_peer_reachable": 2, "raft_peer_round_trip_seconds": SECONDS, "raft_peer_sync_seconds": SECONDS,

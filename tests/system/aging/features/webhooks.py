@@ -64,7 +64,8 @@ class Webhooks(Feature):
             signature = hmac.new(self.secret.encode(), body, "sha256").hexdigest()
             path, headers = "/hooks/signed", {"x-hub-signature-256": f"sha256={signature}", "x-github-delivery": str(number)}
         else:
-            path, headers = f"/hooks/unsigned/{self.secret}", {"ce-specversion": "1.0", "ce-source": "shop", "ce-id": str(number)}
+            reused_id = str(number % 3)
+            path, headers = f"/hooks/unsigned/{self.secret}", {"ce-specversion": "1.0", "ce-source": "shop", "ce-id": reused_id}
         for is_duplicate in (False, True):
             response = await self.app.request("POST", path, body, node=ENTRY, headers=headers)
             assert response.status == 200 and response.json()["duplicate"] == is_duplicate, response
