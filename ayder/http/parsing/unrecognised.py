@@ -140,7 +140,8 @@ def _pattern_of(parameters: Iterable[Parameter]) -> re.Pattern[bytes]:
         values = parameter.valid_values if parameter.if_empty else f"{parameter.valid_values}|"
         pairs.append(f"{name}=(?:{values})(?![^&])(?!.*&{name}=)")  # the value ends here, and the name does not come again
     pairs.append(f"{_NO_PARTITION.decode()}(?![^&])(?!.*&partition=)")
-    return re.compile(f"(?:(?:{'|'.join(pairs)})&?)*+".encode(), re.DOTALL)
+    # Not a possessive repeat: before Python 3.11.5, that can keep a part of a repetition that failed.
+    return re.compile(f"(?:(?:{'|'.join(pairs)})&?)*".encode(), re.DOTALL)
 
 
 def require_no_body(body: bytes) -> None:

@@ -65,8 +65,8 @@ async def test_an_invalid_query_field_is_explained_in_the_same_terms(body: dict[
 @pytest.mark.parametrize(
     ("method", "target", "says"),
     [
-        ("GET", "/broker/topics/t/records?partition=0", "partition: must be part of the path"),
-        ("POST", "/broker/queue/t/g/receive?partition=0", "partition: is not supported"),
+        ("GET", "/broker/topics/t/records?partition=0", "partition: there is no such parameter"),
+        ("POST", "/broker/queue/t/g/receive?partition=0", "partition: there is no such parameter"),
     ],
 )
 async def test_a_read_is_rejected_if_it_would_return_other_records_than_requested(method: str, target: str, says: str) -> None:

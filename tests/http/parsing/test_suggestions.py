@@ -1,29 +1,23 @@
-"""Misspelt parameters and paths get a suggestion; other unknown parameters are ignored."""
+"""Misspelt parameters and paths get a suggestion, and so do the fields of a body."""
 
 from __future__ import annotations
-
-import re
-from pathlib import Path
 
 import pytest
 import trio
 from hypothesis import given
 from hypothesis import strategies as st
 
-import ayder.http
-from ayder.http.parsing import params
-from ayder.http.parsing.parameter_types import Header
-from ayder.http.parsing.suggestions import PARAMETERS, is_typo, suggest_parameters, suggest_path
+from ayder.http.parsing.suggestions import is_typo, nearest_name, suggest_path
 from ayder.http.routes import table
 from tests.support.in_process import running
 
 TEMPLATES = tuple(route.template for route in table())
-LONG = sorted(name for name in PARAMETERS if len(name) >= 5)
+NAMES = sorted({parameter.name.encode() for route in table() for parameter in route.parameters})
 
 
 # -- typo detection ---------------------------------------------------------------------------------------------
 @pytest.mark.slow
-@given(st.sampled_from(LONG), st.data())
+@given(st.sampled_from(NAMES), st.data())
 def test_a_single_typo_is_recognised_at_any_position(right: bytes, data: st.DataObject) -> None:
     at = data.draw(st.integers(0, len(right) - 1))
     letter = data.draw(st.binary(min_size=1, max_size=1))
@@ -32,24 +26,12 @@ def test_a_single_typo_is_recognised_at_any_position(right: bytes, data: st.Data
         right[:at] + right[at : at + 2][::-1] + right[at + 2 :],
     }  # fmt: skip
     for wrong in slips - {right}:
-        assert is_typo(wrong, right) and (wrong in PARAMETERS or right in suggest_parameters(wrong))
+        assert is_typo(wrong, right)
 
 
-@pytest.mark.parametrize(
-    "name", [b"ke", b"kye", b"fro", b"acks", b"case", b"partitons", b"limit_ms", b"project", b"_", b"", b"x" * 99]
-)
-def test_unrelated_names_are_not_treated_as_typos(name: bytes) -> None:
-    assert suggest_parameters(name) == ()
-
-
-def test_no_parameter_is_mistaken_for_a_misspelling_of_another() -> None:
-    declared = [parameter for route in table() for parameter in route.parameters if not isinstance(parameter, Header)]
-    described = {parameter.name.encode() for parameter in declared}
-    read = r'\.(?:integer|flag|raw|text|refuse|require_value)\(\s*"(\w+)"'
-    source = "".join(path.read_text(encoding="utf-8") for path in Path(ayder.http.__file__).parent.rglob("*.py"))
-    names = described | {name.encode() for name in re.findall(read, source)}
-    # The only endpoint with ``topics`` does not read ``topic``, so it never reports that misspelling.
-    assert [name for name in names - PARAMETERS if suggest_parameters(name)] == [b"topics"]
+@pytest.mark.parametrize("name", ["colour", "project", "utm_source", "_", "", "x" * 99_999], ids=lambda name: name[:10])
+def test_an_unrelated_name_gets_no_suggestion(name: str) -> None:
+    assert nearest_name(name, ["key", "limit", "offset", "partition", "prefix"]) is None
 
 
 # -- parameters ---------------------------------------------------------------------------------------------------
@@ -65,14 +47,15 @@ def test_no_parameter_is_mistaken_for_a_misspelling_of_another() -> None:
         ("GET", "/broker/consume/t/g/0?limt=1", "limit"),
         ("GET", "/broker/consume/t/g/0?Offset=1", "offset"),
         ("GET", "/broker/consume/t/g/0?lim%69=1", "limit"),
-        ("GET", "/broker/consume/t/g/0?lim%fft=1", "limit"),
         ("GET", "/broker/topics/t/0/records?encodnig=b64", "encoding"),
         ("GET", "/broker/topics?redirct=1", "redirect"),
         ("PUT", "/kv/app/k?tll_ms=1", "ttl_ms"),
         ("DELETE", "/kv/app/k?timeot_ms=1", "timeout_ms"),
         ("GET", "/kv/app?prefx=a", "prefix"),
-        ("DELETE", "/broker/topics/t?partitoin=1", "partition"),
-        ("POST", "/broker/retention?topics=t", "topic"),
+        ("GET", "/kv/app?key_prefix=a", "prefix"),
+        ("GET", "/broker/topics/t/records?prefix=a", "key_prefix"),
+        ("PUT", "/kv/app/k?cass=1", "cas"),
+        ("POST", "/broker/topics/t/produce?delayMs=5", "deliver_after_ms"),
         ("POST", "/broker/topics/t/produce?idempotencyKey=1", "idempotency_key"),
         ("POST", "/broker/topics/t/produce?IDEMPOTENCY-KEY=1", "idempotency_key"),
         ("POST", "/broker/topics/t/produce?Key=k", "key"),
@@ -94,31 +77,20 @@ async def test_a_misspelt_parameter_is_rejected_with_a_hint(method: str, target:
         assert client.node.broker.applied_index == before
 
 
-@pytest.mark.sampled
 @pytest.mark.parametrize(
-    ("method", "target"),
+    ("target", "body", "advice"),
     [
-        ("POST", "/broker/topics/t/produce?durable=1&linearizable_timeout_ms=5&offset=3&limit=1"),
-        # this endpoint has no parameter that they resemble
-        ("POST", "/broker/topics/t/produce?offsets=3&limits=1&values=2&wacth=1"),
-        ("POST", "/broker/topics/t/produce?kee=1&_=17&utm_source=x&partition_count=9"),
-        ("GET", "/broker/consume/t/g/0?ttl_ms=1&idempotency_kye=1&cas=x"),
-        ("POST", "/broker/topics/t/produce?timeout=5&maxBytes=1"),
-        ("GET", "/broker/consume/t/g/0?wait=1&WAIT-MS=1"),
-        ("GET", "/health?limt=1"),
+        ("/broker/retention?topic=t", {}, "give topic in the JSON body"),
+        ("/broker/queue/t/g/nack?delay=5", {}, "give delay_ms in the JSON body"),
+        ("/broker/queue/t/g/purge?group=g", {}, "give group in the path"),
+        ("/broker/delete-before?colour=1", {}, "this endpoint takes topic_id"),
+        ("/broker/topics", {"name": "t", "retention": {"ttl": 5}}, "did you mean ttl_ms?"),
+        ("/broker/transaction", {"operations": [{"produce": {"topic": "t", "Key": "k"}}]}, "did you mean key?"),
     ],
 )
-async def test_all_other_unknown_parameters_are_ignored(method: str, target: str) -> None:
+async def test_an_error_says_where_a_name_belongs(target: str, body: object, advice: str) -> None:
     async with running() as client:
-        await client.produce("t", b"x")
-        await client.call(method, target, b"x" if method == "POST" else b"", ok=200)
-
-
-def test_a_cached_query_string_is_not_checked_again(monkeypatch: pytest.MonkeyPatch) -> None:
-    raw = b"limit=7&colour=red"
-    first = params.parse_query(raw)
-    monkeypatch.setattr(params, "suggest_parameters", None)
-    assert params.parse_query(raw) is first
+        assert (await client.post(target, body, ok=400))["message"].endswith(advice)
 
 
 # -- paths --------------------------------------------------------------------------------------------------------

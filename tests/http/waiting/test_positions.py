@@ -1,7 +1,6 @@
-"""A browser does not pay for history twice, and ``/tickets`` warns of parameters that would not restrict its stream."""
+"""A browser does not pay for history twice, and ``/tickets`` rejects parameters that would not restrict its stream."""
 
 import copy
-import re
 from random import Random
 
 import pytest
@@ -103,21 +102,23 @@ async def test_a_stream_reads_partitions_that_are_added_after_a_snapshot(mock_cl
 
 @pytest.mark.sampled
 @pytest.mark.parametrize(
-    ("url", "ignored"),
+    ("url", "rejected"),
     [
-        (f"{TOPIC}?user=ann", ["user"]),
-        (f"{TOPIC}?limit=1&wait_ms=5&key=a&key=b", ["limit", "wait_ms", "key"]),
-        (f"{TOPIC}?encoding=hex&group=&keys=a", ["keys", "encoding", "group"]),
-        (f"{PARTITION}?group=g&since=1", ["group", "since"]),
-        ("/kv/n?watch=1&prefix=&after=a&values=1", ["prefix", "after", "values"]),
-        ("/kv/n/k?watch=1&prefix=a", ["prefix"]),
-        (f"{TOPIC}?key=a&header=b:c&from=latest&encoding=b64&max_bytes=9&start_event=1&group=g&forward=1", []),
-        ("/kv/n?watch=1&prefix=a&since=0&start_event=1", []),
+        (f"{TOPIC}?user=ann", "user"),
+        (f"{TOPIC}?limit=1", "limit"),
+        (f"{TOPIC}?key=a&key=b", "key"),
+        (f"{TOPIC}?encoding=hex", "encoding"),
+        (f"{TOPIC}?group=", "group"),
+        (f"{PARTITION}?group=g", "group"),
+        (f"{PARTITION}?since=1", "since"),
+        ("/kv/n?watch=1&prefix=", "prefix"),
+        ("/kv/n?watch=1&after=a", "after"),
+        ("/kv/n/k?watch=1&prefix=a", "prefix"),
+        (f"{TOPIC}?key=a&header=b:c&from=latest&encoding=b64&max_bytes=9&start_event=1&group=g&forward=1", None),
+        (f"{TOPIC}?key=a&cursor=&lastEventId=", None),
+        ("/kv/n?watch=1&prefix=a&since=0&start_event=1", None),
     ],
 )
-async def test_a_ticket_warns_of_each_parameter_that_its_stream_ignores(url, ignored):
+async def test_a_ticket_is_issued_only_if_its_stream_applies_every_parameter(url, rejected):
     async with running() as client:
-        reply = await client.call("POST", "/tickets", {"url": url}, ok=200)
-        warning = reply.json().get("warning", "")
-        assert re.findall(r"(?:^|; )(\w+) is ", warning) == ignored
-        assert reply.headers.get(b"ayder-warning", b"") == warning.encode()
+        assert (await client.post("/tickets", {"url": url}, ok=400 if rejected else 200)).get("parameter") == rejected

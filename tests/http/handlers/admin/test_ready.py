@@ -27,10 +27,10 @@ async def test_only_the_leader_is_ready_for_the_role_of_leader(virtual_time):
         await leader.get("/ready?role=leader", ok=503)
 
 
-async def test_a_standalone_node_leads_until_it_stops_and_another_role_gets_a_warning():
+async def test_a_standalone_node_leads_until_it_stops_and_another_role_is_rejected():
     async with running() as client:
-        assert b"ayder-warning" not in (await client.call("GET", "/ready?role=leader", ok=200)).headers
-        assert b"role" in (await client.call("GET", "/ready?role=primary", ok=200)).headers[b"ayder-warning"]
+        await client.get("/ready?role=leader", ok=200)
+        await client.get("/ready?role=primary", ok=400)
         client.node.begin_stop()
         await client.get("/ready?role=leader", ok=503)
 

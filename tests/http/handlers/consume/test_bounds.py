@@ -6,7 +6,7 @@ import pytest
 import trio
 import trio.testing
 
-from tests.broker.reading.keyed_topics import TOPIC, export, send, stream
+from tests.broker.reading.keyed_topics import TOPIC, export, send
 from tests.http.event_collector import EVENT_STREAM
 from tests.support.in_process import running
 
@@ -77,12 +77,9 @@ async def test_a_bounded_page_says_so_in_every_format_and_keeps_the_high_waterma
         (WHOLE_TOPIC, "until=1700000000", "until"),
     ],
 )
-async def test_invalid_bounds_are_ignored_with_a_warning_unless_they_are_strict(target, bounds, parameter):
+async def test_an_invalid_bound_is_rejected(target, bounds, parameter):
     async with with_history() as client:
-        reply = await client.call("GET", f"{target}&{bounds}", ok=200)
-        assert reply.json() == await client.get(target)
-        assert reply.headers[b"ayder-warning"].count(b"were ignored") == 1
-        assert (await client.get(f"{target}&{bounds}&strict_bounds=1", ok=400))["parameter"] == parameter
+        assert (await client.get(f"{target}&{bounds}", ok=400))["parameter"] == parameter
 
 
 @pytest.mark.parametrize("target", [f"{PARTITION}&key=ann", OWN])
@@ -112,19 +109,9 @@ async def test_a_long_poll_waits_for_records_below_an_end_offset_that_is_past_th
     assert not page["truncated"]
 
 
-async def test_an_event_stream_still_ignores_the_bounds_and_warns():
+@pytest.mark.parametrize(("name", "value"), [("since", T), ("until", T + 1), ("end_offset", 1)])
+async def test_an_event_stream_and_its_ticket_reject_a_bound(name, value):
     async with with_history() as client:
-        target = f"{TOPIC}/records?key=ann&from=last:1&since=x&until={T + 1}&end_offset=1"
-        assert [record["offset"] for _, record in await stream(client, target)] == [10]
-        response = await client.ask("GET", target, headers=EVENT_STREAM)
-        assert dict(response.headers)[b"ayder-warning"].count(b"is not a parameter") == 3
-        assert (await client.post("/tickets", {"url": target}))["warning"].count("is not a parameter") == 3
-
-
-@pytest.mark.parametrize("path", [f"{TOPIC}/records?", f"{TOPIC}/0/records?", f"{TOPIC}/export?", "/broker/records?topics=t&"])
-async def test_a_repeated_key_gets_a_warning(path):
-    async with with_history() as client:
-        for query in ("key=ann&key=bob", "key=ann&limit=9&key=bob&key=eve"):
-            reply = await client.call("GET", path + query, ok=200)
-            assert reply.headers[b"ayder-warning"] == b"key is repeated, and only its first value is used"
-        assert b"ayder-warning" not in (await client.call("GET", f"{path}key=ann", ok=200)).headers
+        target = f"{TOPIC}/0/records?{name}={value}"
+        assert (await client.call("GET", target, headers=EVENT_STREAM, ok=400)).json()["parameter"] == name
+        assert (await client.post("/tickets", {"url": target}, ok=400))["parameter"] == name

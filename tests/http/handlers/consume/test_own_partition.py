@@ -61,7 +61,7 @@ async def pages(client, query, position="from=earliest"):
 @pytest.mark.parametrize("storage", ["sealed", "rocket"])
 async def test_only_the_own_partition_is_read(storage):
     async with with_a_stray(storage) as client:
-        for start, expected in [("from=earliest", "abc"), ("from=last:1", "c"), ("offset=1", "bc"), ("encoding=", "abc")]:
+        for start, expected in [("from=earliest", "abc"), ("from=last:1", "c"), ("offset=1", "bc"), ("from=", "abc")]:
             assert await pages(client, f"{OWN}&limit=2", start) == list(expected)
             assert texts(await export(client, f"{OWN}&{start}")) == list(expected)
             assert texts(record for _, record in await stream(client, f"{TOPIC}/records?{OWN}&{start}")) == list(expected)

@@ -192,7 +192,7 @@ async def test_conditional_headers() -> None:
 
         async def write(method: str = "PUT", query: str = "", **headers: bytes) -> Reply:
             named = {name.replace("_", "-").encode(): content for name, content in headers.items()}
-            return await client.call(method, f"/kv/app/k{query}", b"v", headers=named)
+            return await client.call(method, f"/kv/app/k{query}", b"v" if method == "PUT" else b"", headers=named)
 
         assert (await write(if_none_match=b"*")).status == 200
         assert (await write(if_none_match=b"*")).json()["current"] == 1

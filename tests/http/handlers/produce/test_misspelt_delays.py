@@ -1,6 +1,4 @@
-"""A delay that would be ignored is rejected or reported, and requests that work as intended still succeed."""
-
-import pytest
+"""A delay that would be ignored is rejected."""
 
 from tests.support.in_process import running
 
@@ -20,28 +18,18 @@ async def test_a_misspelt_delay_parameter_is_rejected_by_every_route_that_takes_
         assert (await client.get("/broker/topics"))["topics"] == []
 
 
-async def test_a_misspelt_request_header_gets_a_warning():
+async def test_a_misspelt_request_header_is_rejected():
     async with running() as client:
         for target in (PRODUCE, f"{PRODUCE}-ndjson"):
-            reply = await client.call("POST", target, b"x", headers={b"ayder-deliver-after-ms": b"5"}, ok=200)
-            assert "Ayder-Header-" in reply.json()["warning"]
+            reply = await client.call("POST", target, b"x", headers={b"ayder-deliver-after-ms": b"5"}, ok=400)
+            assert "Ayder-Header-" in reply.json()["message"]
 
 
-@pytest.mark.sampled
-@pytest.mark.parametrize(
-    "query", ["delay=0", "delay_ms=", "delay=5&deliver_after_ms=5000", "delivery=express", "delayed_flight=1"]
-)
-async def test_a_request_that_gets_what_it_asks_for_is_accepted(query):
+async def test_a_misspelt_record_header_is_rejected():
     async with running() as client:
-        assert "warning" not in await client.post(f"{PRODUCE}?{query}", b"x")
-        await client.get("/broker/topics/t/0/records?delay=5")
-
-
-async def test_a_misspelt_record_header_is_stored_with_a_warning():
-    async with running() as client:
-        reply = await client.call("POST", PRODUCE, b"x", headers={b"ayder-header-ayder-delay-ms": b"5"}, ok=200)
-        assert "ayder-deliver-after-ms" in reply.json()["warning"]
+        reply = await client.call("POST", PRODUCE, b"x", headers={b"ayder-header-ayder-delay-ms": b"5"}, ok=400)
+        assert "ayder-deliver-after-ms" in reply.json()["message"]
         record = {"value": "x", "headers": {"ayder-deliver-after": "5"}}
-        assert "warning" in await client.post(f"{PRODUCE}-ndjson?format=records", record)
-        assert "warning" in await client.post("/broker/transaction", {"operations": [{"produce": {"topic": "t", **record}}]})
-        assert "warning" not in await client.post(f"{PRODUCE}-ndjson?format=records", {"value": "x", "headers": {"delay": "5"}})
+        await client.post(f"{PRODUCE}-ndjson?format=records", record, ok=400)
+        await client.post("/broker/transaction", {"operations": [{"produce": {"topic": "t", **record}}]}, ok=400)
+        await client.post(f"{PRODUCE}-ndjson?format=records", {"value": "x", "headers": {"delay": "5"}}, ok=200)

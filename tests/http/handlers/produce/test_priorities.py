@@ -132,15 +132,13 @@ async def test_an_invalid_priority_stores_nothing() -> None:
 
 @pytest.mark.sampled
 @pytest.mark.parametrize("kind", ["partitions", "rocket", "missing"])
-async def test_other_topics_ignore_the_parameter_with_a_warning(kind: str) -> None:
+async def test_other_topics_reject_the_parameter(kind: str) -> None:
     async with running() as client:
-        for way, value in product(WITH_PARAMETER, [2, 3, "high", ""]):
+        for way, value in product(WITH_PARAMETER, [2, 3, "high"]):
             await create(client, kind)
-            reply = await WAYS[way](client, {"priority": value, "partition": 1})
-            assert reply.status == 200, (way, value, reply)
-            assert "priority was ignored" in reply.json()["warning"], (way, value)
-            assert b"priority was ignored" in reply.headers[b"ayder-warning"], (way, value)
-            assert await counts(client) == {1: 1}, (way, value)
+            reply = await WAYS[way](client, {"priority": value})
+            assert (reply.status, reply.json()["parameter"]) == (400, "priority"), (way, value, reply)
+            assert not await counts(client), (way, value)
 
 
 @pytest.mark.sampled
@@ -194,24 +192,6 @@ async def test_a_schedule_does_not_fire_into_a_recreated_topic_without_prioritie
         assert await counts(client) == {}
 
 
-@pytest.mark.parametrize("endpoint", ["produce", "produce-ndjson"])
-async def test_ignored_parameters_stay_accepted(endpoint: str) -> None:
-    async with running() as client:
-        misspelt = await client.call("POST", f"/broker/topics/t/{endpoint}?priorty=1", b"1", ok=200)
-        conditional = await client.call("POST", f"/broker/topics/t/{endpoint}?expected_offset=7", b"1", ok=200)
-    assert b"priorty is not a parameter" in misspelt.headers[b"ayder-warning"]
-    assert b"Optimistic append" in conditional.headers[b"ayder-warning"]
-
-
-@pytest.mark.parametrize("endpoint", ["produce", "produce-ndjson"])
-@pytest.mark.parametrize("header", [b"if-match", b"if-none-match"])
-async def test_a_condition_in_a_header_is_ignored_with_a_warning(endpoint: str, header: bytes) -> None:
-    async with running() as client:
-        conditional = await client.ask("POST", f"/broker/topics/t/{endpoint}", b"1", headers={header: b'"7"'})
-    assert conditional.status == 200
-    assert b"Optimistic append" in conditional.lines
-
-
 async def test_sqs_writes_at_priority_0() -> None:
     async with running() as client:
         await create(client, "priorities")
@@ -236,14 +216,13 @@ async def test_an_inbound_webhook_writes_at_priority_0(tmp_path) -> None:
 
 
 @pytest.mark.slow
-async def test_a_follower_forwards_the_priority_and_relays_the_warning() -> None:
+async def test_a_follower_forwards_the_priority_and_relays_its_rejection() -> None:
     async with three_nodes() as cluster:
         follower = cluster.followers[0]
         await create(cluster.leader, "priorities")
         assert (await follower.post("/broker/topics/t/produce?priority=2&forward=1", b"1"))["partition"] == 2
 
-        reply = await follower.call("POST", "/broker/topics/other/produce?priority=2&forward=1", b"1", ok=200)
-        assert b"priority was ignored" in reply.headers[b"ayder-warning"]
+        assert (await follower.post("/broker/topics/other/produce?priority=2&forward=1", b"1", ok=400))["parameter"] == "priority"
 
 
 # -- creating the topic --

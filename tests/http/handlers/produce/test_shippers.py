@@ -81,7 +81,6 @@ def test_raw_lines_are_those_that_the_command_line_sends():
         (b'// a comment\n[\n{"a":1}\n]', b"application/json"),
         (b'[{"a":1}]', b"application/x-www-form-urlencoded"),
         (b"\xff\xfe{", b"text/plain"),
-        (b"\x1f\x8b\x08 text", b"text/plain"),
         (b"\x1b[0m\nnext", b"application/msgpack"),
     ],
 )
@@ -115,3 +114,8 @@ async def test_an_optional_key_is_left_out_if_it_is_missing_or_invalid(line):
         await client.post(f"{target}&key_optional=1", b"\n".join(lines))
         assert await values(client) == lines
         assert [record.get("key") for record in (await client.get("/broker/topics/t/0/records"))["messages"]] == ["a", ""]
+
+
+async def test_a_compressed_file_is_not_cut_into_raw_lines():
+    async with running() as client:
+        assert "Content-Encoding" in (await client.post(f"{BATCH}?format=lines", b"\x1f\x8b\x08 a\nb", ok=400))["message"]
