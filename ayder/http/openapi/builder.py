@@ -24,7 +24,7 @@ from ayder.http.errors import STATUS
 from ayder.http.openapi.json_schema import Schema, flag, header, integer, query, reference, text
 from ayder.http.openapi.response_types import ResponseSchemas
 from ayder.http.parsing.parameter_types import Flag, Header, Integer, Limit, Parameter, Text
-from ayder.http.parsing.shared_parameters import FORWARD
+from ayder.http.parsing.shared_parameters import EVERYWHERE, FORWARD
 from ayder.http.router import Route
 from ayder.model.errors import ErrorCode
 
@@ -42,6 +42,10 @@ _MERGED_TAGS: Final = {
     "__main__": "admin",
 }
 """The tags of handler modules that have none of their own. ``routes.py`` is ``__main__`` when it writes the document."""
+_INTRODUCTION: Final = (
+    "An HTTP-native durable event log and message bus. An operation that needs a token rejects any query parameter, body or "
+    f"field that it does not list, except for the parameters {', '.join(f'`{parameter.name}`' for parameter in EVERYWHERE)}."
+)
 _REDIRECT: Final = {
     "description": "redirect_to_leader: repeat the request, with its token, at `leader_url`",
     "headers": {"Location": {"schema": text()}},
@@ -72,7 +76,7 @@ def document(routes: Iterable[Route]) -> Schema:
         raise TypeError(f"a request type and a response type have the same name: {shared_names}")
     return {
         "openapi": "3.1.0",
-        "info": {"title": "ayder", "version": __version__, "description": "An HTTP-native durable event log and message bus."},
+        "info": {"title": "ayder", "version": __version__, "description": _INTRODUCTION},
         "tags": [{"name": tag} for tag in dict.fromkeys(_tag(route) for route in routes)],
         "paths": paths,
         "components": {
@@ -99,7 +103,7 @@ def _request_schemas(kinds: list[Any]) -> tuple[dict[Any, Schema], dict[str, Sch
 
 def _parameter(parameter: Parameter) -> Schema:
     name = parameter.name
-    description = parameter.description
+    description = _parameter_description(parameter)
     match parameter:
         case Header():
             return header(name, text(description))
@@ -111,10 +115,28 @@ def _parameter(parameter: Parameter) -> Schema:
             return query(name, integer(description, minimum=parameter.least, maximum=parameter.most))
         case Limit():
             return query(name, integer(description, minimum=1, maximum=parameter.most))
-        case Text():
+        case Text(any_case=False):
             return query(name, text(description, choices=parameter.choices))
         case _:
             return query(name, text(description))
+
+
+def _parameter_description(parameter: Parameter) -> str:
+    """Return a parameter's description, followed by the rules that its schema cannot express."""
+    sentences = [parameter.description]
+    if isinstance(parameter, Text) and parameter.any_case:
+        sentences.append(f"One of {', '.join(parameter.choices)}")
+    if parameter.needs:
+        sentences.append(f"Needs `{parameter.needs}`")
+    if parameter.excludes:
+        sentences.append(f"Not with `{'`, `'.join(parameter.excludes)}`")
+    if parameter.only_for_pages:
+        sentences.append("Not for event streams")
+    if parameter.only_for_streams:
+        sentences.append("Event streams only")
+    if parameter.if_empty:
+        sentences.append("Must not be empty")
+    return ". ".join(filter(None, sentences))
 
 
 def _tag(route: Route) -> str:
@@ -152,7 +174,7 @@ def _security(route: Route) -> list[Schema]:
 
 
 def _operation(route: Route, body_schemas: list[Schema], schemas: ResponseSchemas) -> Schema:
-    names = re.findall(r"\{([a-z_]+)\*?\}", route.template)
+    names = route.path_names
     kinds = {name: "integer" if name in ("partition", "offset") else "string" for name in names}
     path_parameters = [{"name": name, "in": "path", "required": True, "schema": {"type": kinds[name]}} for name in names]
     operation: Schema = {
