@@ -1,81 +1,176 @@
 """Makes an administrative request take effect at most once for each ``Idempotency-Key`` (guarantee API-1).
 
-The key is stored like that of a transaction without operations, in the same log entry as the request's first command.
+The leader looks the key up, runs the handler only if the key is new, and stores the response for retries.
+``broker/writing/request_keys.py`` explains how the key gets into the same log entry as the request's command.
+
+Keys are stored at every feature level, in a form that the previous release can read. That release does not look them up,
+however, so a retry is safe only from ``LEVEL_9`` on.
+
+Invariants: at most one attempt with a key runs at a time. It starts after every earlier command of this leader has been applied
+or has failed, and it submits nothing in a later term. So it sees the key of any earlier attempt that will ever be committed.
 """
 
 from __future__ import annotations
 
+import functools
 import hashlib
-from typing import Any
+from contextlib import suppress
+from typing import Final
 
 import attrs
-import trio
+import msgspec
 
-from ayder.broker.writing.proposer import MARK, Mark
-from ayder.http.api.fields import Repeated
-from ayder.http.context import require_ready
-from ayder.http.messages import Deferred, HandlerResult, Request, Response, Work, json_response
-from ayder.http.router import Route
+from ayder.broker.writing.disk_admission import Purpose
+from ayder.broker.writing.request_keys import CURRENT_KEY, Answer, RequestKey, decode_answer
+from ayder.http.context import Context, require_ready
+from ayder.http.errors import STATUS
+from ayder.http.execution.awaiting import response_of
+from ayder.http.messages import HandlerResult, Request, Response, Work
+from ayder.http.parsing.parameter_types import Header
+from ayder.http.parsing.params import parse_query
+from ayder.http.router import Audit, Route
 from ayder.kv.commands import namespace_prefix
 from ayder.kv.idempotency import DIGEST_BYTES, Use
-from ayder.kv.transactions import encode_transaction, first_outcome
-from ayder.model.errors import AyderError, ErrorCode
+from ayder.kv.transactions import first_outcome
+from ayder.model.commands import KV_TRANSACTION, LEVEL_9
+from ayder.model.errors import AyderError, ErrorCode, Outcome
+from ayder.storage.interface import KvDamaged
 
-_PREFIX = namespace_prefix("!once")
+_NAMESPACE: Final = namespace_prefix("_requests")
+_KEY_HEADER: Final = Header("Idempotency-Key", "A retry with the same key changes nothing, and gets the first response")
+_ERRORS: Final = (ErrorCode.IDEMPOTENCY_KEY_REUSED, ErrorCode.RESULT_LOST, ErrorCode.MEMORY_FULL, ErrorCode.KEYS_DAMAGED)
+_OTHER_ACTIONS: Final = ("kv", "transact", "admin")
+"""KV writes and transactions check their keys themselves, and ``admin`` routes act on nodes and not on data."""
+_STORED_REJECTIONS: Final = (404, 409)
+"""These statuses depend on the state, so a delayed duplicate could succeed after the client was told of a failure."""
 
 
-def once(route: Route) -> Route:
-    """Return the route with a handler that honours ``Idempotency-Key``, if the route is marked ``once``."""
-    if not route.once:
+def is_administrative(route: Route) -> bool:
+    """Return whether a route changes a topic, a group, a queue, a schedule, a schema or a query at an operator's request."""
+    return route.audit is not Audit.NEVER and route.scope is not None and route.scope.action not in _OTHER_ACTIONS
+
+
+def with_idempotency_key(route: Route) -> Route:
+    """Return an administrative route with a handler that honours ``Idempotency-Key``, and any other route unchanged."""
+    if not is_administrative(route):
         return route
-    running = set[bytes]()
 
-    async def run(context: Any, request: Request, parameters: tuple[bytes, ...], identity: bytes) -> Response:
-        broker = context.broker
-        flushed = trio.Event()
-        broker.proposals.call_after_queued(flushed.set)  # an earlier attempt may have timed out, and still be committed
-        with trio.move_on_after(broker.proposer.timeout_s):
-            await flushed.wait()
-        if not flushed.is_set() or identity in running:
-            raise AyderError(ErrorCode.COMMIT_TIMEOUT, "an earlier attempt may still be in progress; send the request again")
-        require_ready(context)
-        digest = hashlib.blake2b(b"%b\n%b" % (request.path, request.body), digest_size=DIGEST_BYTES).digest()
-        window = context.kv.idempotency_window(_PREFIX, context.kv.is_new_idempotency_key(identity))
-        use = Use(identity, digest, window.maximum_ms, window.entries, window.minimum_s)
-        if known := first_outcome(broker.state.kv, use, broker.proposer.now_ms()):
-            if known[0].digest != digest:
-                raise AyderError(ErrorCode.IDEMPOTENCY_KEY_REUSED, "this idempotency key was used with a different request")
-            return json_response(Repeated(ok=True, duplicate=True, batch_id=known[0].log_index))
-
-        running.add(identity)
-        mark = Mark(encode_transaction(use, b"", ()), broker.driver.consensus.current_term)
-        token = MARK.set(mark)
-        try:
-            response = await _response_of(route.handler(context, request, parameters))
-            if response.status == 200:
-                await broker.proposer.finish(mark)
-            return response
-        finally:
-            MARK.reset(token)
-            running.discard(identity)
-
-    def handler(context: Any, request: Request, parameters: tuple[bytes, ...]) -> HandlerResult:
-        key = request.headers.get(b"idempotency-key")
+    @functools.wraps(route.handler)  # the OpenAPI document takes its name and docstring
+    def handler(context: Context, request: Request, parameters: tuple[bytes, ...]) -> HandlerResult:
+        key = _KEY_HEADER.read(request)
         if not key:
             return route.handler(context, request, parameters)
+        request.is_repeatable = context.broker.state.level >= LEVEL_9
         require_ready(context)
-        identity = _PREFIX + hashlib.blake2b(key, digest_size=DIGEST_BYTES).digest()
-        return Work(lambda: run(context, request, parameters, identity))
+        return Work(_Attempt(context, route, request, parameters, key).run)
 
-    return attrs.evolve(route, handler=handler)
+    errors = tuple(dict.fromkeys((*route.errors, *_ERRORS)))
+    return attrs.evolve(route, handler=handler, parameters=(*route.parameters, _KEY_HEADER), errors=errors)
 
 
-async def _response_of(result: HandlerResult) -> Response:
-    if isinstance(result, Deferred):
-        resolved = trio.Event()
-        result.when_resolved = resolved.set
-        if result.response is None:
-            await resolved.wait()
-        assert result.response is not None
-        result = result.response
-    return await result.run() if isinstance(result, Work) else result
+@attrs.define(eq=False)
+class _Attempt:
+    """One arrival of a request with an idempotency key. It may be the first, a retry or a delayed duplicate."""
+
+    _context: Context
+    _route: Route
+    _request: Request
+    _parameters: tuple[bytes, ...]
+    _key: bytes
+
+    async def run(self) -> Response:
+        identity = _NAMESPACE + _hash(self._request.principal.name, self._key)  # a token never gets another's response
+        running = self._context.broker.proposals.running_requests
+        if identity in running:
+            message = "an earlier request with this idempotency key is still in progress; retry shortly"
+            raise AyderError(ErrorCode.OVERLOADED, message, retry_after=1)
+        running.add(identity)
+        try:
+            await self._context.proposer.drain()  # an earlier attempt may have timed out, and still be committed
+            require_ready(self._context)
+            key = RequestKey(self._use(identity), self._context.broker.driver.consensus.current_term)
+            answer = self._stored_answer(key.use)
+            return await self._execute(key) if answer is None else _repeated(answer)
+        finally:
+            running.remove(identity)
+
+    def _use(self, identity: bytes) -> Use:
+        # Only the route's own parameters count, since ``forward`` and the like may differ between attempts.
+        query = parse_query(self._request.query)
+        options = [query.get(parameter.name.encode()) for parameter in self._route.parameters]
+        # The key is stored only as a hash, so it keeps the digest from revealing what an erasure's body has named.
+        digest = _hash(self._key, self._route.method, self._route.template, self._parameters, options, self._request.body)
+        kv = self._context.kv
+        window = kv.idempotency_window(_NAMESPACE, kv.is_new_idempotency_key(identity))
+        return Use(identity, digest, window.maximum_ms, window.entries, window.minimum_s)
+
+    def _stored_answer(self, use: Use) -> Answer | None:
+        """Return the answer for retries, or ``None`` if the key is new. Raises ``AyderError`` if another request has used it."""
+        try:
+            known = first_outcome(self._context.broker.state.kv, use, self._context.proposer.now_ms())
+        except KvDamaged as damage:
+            raise self._context.kv.unreadable(damage) from damage
+        if known is None:
+            return None
+        first_use, stored = known
+        if first_use.digest != use.digest:
+            message = "this idempotency key was already used for a different request; nothing was changed"
+            raise AyderError(ErrorCode.IDEMPOTENCY_KEY_REUSED, message, batch_id=first_use.log_index)
+        return decode_answer(stored.outcome).at(first_use.log_index)
+
+    async def _execute(self, key: RequestKey) -> Response:
+        token = CURRENT_KEY.set(key)
+        try:
+            try:
+                response = await response_of(self._route.handler(self._context, self._request, self._parameters))
+                if response.error is not None:
+                    raise response.error
+            except AyderError as error:
+                await self._store_rejection(key, error)
+                raise
+            with suppress(AyderError):  # the request has succeeded, and a retry finds whatever went with its command
+                await self._store(key, Answer.of(msgspec.json.decode(response.body)))
+            return response
+        finally:
+            CURRENT_KEY.reset(token)
+
+    async def _store_rejection(self, key: RequestKey, error: AyderError) -> None:
+        """Store an error that is final. After any other, a retry runs the handler again, unless the request has begun."""
+        if error.code.outcome is not Outcome.NOT_APPLIED:
+            return
+        with suppress(AyderError):
+            stored = self._stored_answer(key.use)
+            was_expected_to_succeed = stored is not None and stored.fields is not None
+            if was_expected_to_succeed or STATUS[error.code] in _STORED_REJECTIONS:
+                await self._store(key, Answer(dict(error.details), error=(error.code.name, error.message)))
+
+    async def _store(self, key: RequestKey, answer: Answer) -> None:
+        """Make ``answer`` the one for retries, unless it already is. Raises ``AyderError``."""
+        stored = self._stored_answer(key.use)
+        if stored == answer:
+            return
+        key.waiting = None
+        body = key.command_body(answer)
+        self._context.kv.check_capacity(len(body), adds_data=False)
+        # A request that has had no command must not use up the disk space that is reserved for deletions.
+        purpose = Purpose.DATA if stored is None else Purpose.DELETION
+        await self._context.proposer.execute_encoded(KV_TRANSACTION, body, purpose=purpose)
+
+
+def _repeated(answer: Answer) -> Response:
+    """Return the response to a duplicate, or raise its error."""
+    if answer.fields is None:
+        message = (
+            "an earlier request with this idempotency key was interrupted, and may have taken effect in whole or in part; "
+            "it was not repeated, so check the result before you send it with a new key"
+        )
+        raise AyderError(ErrorCode.RESULT_LOST, message)
+    fields = {**answer.fields, "duplicate": True}
+    if answer.error is not None:
+        code, message = answer.error
+        raise AyderError(ErrorCode[code], message, **fields)
+    return Response(200, msgspec.json.encode(fields))
+
+
+def _hash(*parts: object) -> bytes:
+    return hashlib.blake2b(msgspec.msgpack.encode(parts), digest_size=DIGEST_BYTES).digest()

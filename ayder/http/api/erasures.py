@@ -4,10 +4,10 @@ from __future__ import annotations
 
 from typing import Annotated, NotRequired
 
-from ayder.http.api.fields import Ok
+from ayder.http.api.fields import Administered
 
 
-class Erasure(Ok):
+class Erasure(Administered):
     id: Annotated[int, "Erasure id, for `GET /broker/erase/{id}`"]
     since_ms: Annotated[int, "Start time, in Unix milliseconds"]
     topics: list[str]

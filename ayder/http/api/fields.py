@@ -31,11 +31,12 @@ class Ok(TypedDict):
     ok: Literal[True]
 
 
-class Repeated(Ok):
-    """The response to the retry of a seek, a purge or a deletion that has taken effect."""
+class Administered(Ok):
+    """The fields with which the response to an administrative request begins."""
 
-    duplicate: Duplicate
-    batch_id: int
+    duplicate: NotRequired[
+        Annotated[Literal[True], "Present if this repeats the response to an earlier use of the idempotency key"]
+    ]
 
 
 class LocalRead(TypedDict):

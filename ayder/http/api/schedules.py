@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Annotated, NotRequired, TypedDict
 
-from ayder.http.api.fields import Count, Offset, Ok, Partition
+from ayder.http.api.fields import Administered, Count, Offset, Ok, Partition
 
 
 class ScheduledRecord(TypedDict, total=False):
@@ -18,7 +18,7 @@ class ScheduledRecord(TypedDict, total=False):
 class ScheduleStatus(ScheduledRecord):
     schedule: Annotated[str, "Name of the schedule"]
     topic: str
-    headers: dict[str, str]
+    headers: NotRequired[Annotated[dict[str, str], "Omitted from a duplicate response, like the key and the value"]]
     partition: Partition | None
     every_ms: int | None
     cron: str | None
@@ -34,11 +34,11 @@ class ScheduleStatus(ScheduledRecord):
     problem: Annotated[str | None, "Why the schedule cannot fire"]
 
 
-class Schedule(Ok, ScheduleStatus):
+class Schedule(Administered, ScheduleStatus):
     occurrences_since: NotRequired[Annotated[Count, "With `since_ms`: the occurrences after it, up to `last_at_ms`; at most 100"]]
 
 
-class SchedulePut(Ok, ScheduleStatus):
+class SchedulePut(Administered, ScheduleStatus):
     created: bool
     changed: Annotated[bool, "False if the definition was already stored"]
 
@@ -48,7 +48,7 @@ class ScheduleList(Ok):
     next_after: Annotated[str | None, "Send it as `after` to continue"]
 
 
-class ScheduleRun(Ok):
+class ScheduleRun(Administered):
     schedule: str
     topic: str
     partition: Partition
@@ -56,6 +56,6 @@ class ScheduleRun(Ok):
     scheduled_at_ms: int
 
 
-class ScheduleDeleted(Ok):
+class ScheduleDeleted(Administered):
     schedule: str
     deleted: bool

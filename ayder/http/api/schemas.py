@@ -7,6 +7,7 @@ from typing import Annotated, Literal, NotRequired, TypedDict
 
 from ayder.http.api.annotations import OneOf
 from ayder.http.api.fields import (
+    Administered,
     Created,
     LocalRead,
     NextAfter,
@@ -19,7 +20,7 @@ _SchemaId = Annotated[Positive, "Registry-wide id of this version, as used in Co
 _Compatibility = Literal["none", "backward", "forward", "full"]
 
 
-class SchemaRegistered(Ok):
+class SchemaRegistered(Administered):
     name: str
     version: _Version
     id: _SchemaId
@@ -72,7 +73,7 @@ class SchemaVersions(Ok, LocalRead):
     versions: list[ListedVersion]
 
 
-class SchemaDeleted(Ok):
+class SchemaDeleted(Administered):
     name: str
     deleted: bool
     versions: Sequence[_Version]

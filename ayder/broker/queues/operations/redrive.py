@@ -44,6 +44,7 @@ from ayder.broker.state.queues import Queue
 from ayder.broker.state.topics import Topic
 from ayder.broker.time_slices import TimeSlice
 from ayder.broker.writing.disk_admission import Purpose
+from ayder.broker.writing.request_keys import begin
 from ayder.model.errors import AyderError, ErrorCode
 from ayder.model.queue_ops import QueueOp, QueueOpKind, coalesced
 
@@ -369,6 +370,8 @@ class _Redrive:
 
     async def _finish(self, letters: Sequence[LeasedRecord]) -> int:
         """Move or discard leased dead letters, and return how many of the leading ones are done."""
+        if not self._result.redriven:  # from here on, a repetition would exceed the limit, or reach newer dead letters
+            begin()
         if not self._options.discard:
             return await self._writer.move_to_origin(self._progress, letters, self._topic, self._group)
         if self._options.discard_with is not None:

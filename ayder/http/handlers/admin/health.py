@@ -18,14 +18,15 @@ from ayder.http.router import Route
 from ayder.raft.consensus import Role
 
 _HEALTHY: Final = msgspec.json.encode(api.Health(ok=1))
-_ONCE_LEVEL: Final = 9
-"""Below this level, the next leader may be of 0.14.0, which would repeat a seek, a purge or a deletion despite its key."""
 ROLE: Final = Text("role", "leader: respond with 503 unless this node is the leader", choices=("leader",))
 
 
-def health(_context: Context, _request: Request, _parameters: tuple[bytes, ...]) -> HandlerResult:
-    """Handle ``GET /health``, which succeeds as long as the event loop is running."""
-    return Response(200, _HEALTHY)
+def health(context: Context, _request: Request, _parameters: tuple[bytes, ...]) -> HandlerResult:
+    """Handle ``GET /health``, which succeeds as long as the event loop is running.
+
+    From the feature level in a header, a client learns whether it may retry administrative requests (``http/once.py``).
+    """
+    return Response(200, _HEALTHY, headers=((b"ayder-feature-level", b"%d" % context.broker.state.level),))
 
 
 def ready(context: Context, request: Request, _parameters: tuple[bytes, ...]) -> HandlerResult:
@@ -62,7 +63,6 @@ def _readiness(context: Context, *, must_lead: bool = False) -> Response:
         "ready": not reasons,
         "reasons": reasons,
         "warnings": warnings + context.leader_probe.warnings(warnings),
-        "once": context.broker.state.level >= _ONCE_LEVEL,
         "role": consensus.role.value,
         "leader": consensus.leader_id,
         "term": consensus.current_term,

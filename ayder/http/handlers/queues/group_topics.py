@@ -18,6 +18,7 @@ from ayder.broker.rocket.topics import ROCKET
 from ayder.broker.sharing.unshared import RUNNING_MS
 from ayder.broker.state.queues import Queue
 from ayder.broker.state.topics import Topic
+from ayder.broker.writing.request_keys import expect
 from ayder.http.access.webhook_queues import require_group
 from ayder.http.api import groups as api
 from ayder.http.api.annotations import LOGGED
@@ -64,9 +65,11 @@ def set_dead_letter(context: Context, request: Request, parameters: tuple[bytes,
             raise AyderError(ErrorCode.QUEUE_BUSY, text, group=group)
 
         await context.queues.writer.dead_letter_topic(name, topic)
+        response = api.GroupTopic(ok=True, group=group, topic=topic.name, dead_letter=name)
         if queue is None or queue.settings != change(queue.settings):  # every member sends this request
+            expect(response)
             await context.queues.update(topic, group, change)
-        return json_response(api.GroupTopic(ok=True, group=group, topic=topic.name, dead_letter=name))
+        return json_response(response)
 
     return linearizable(context, lambda: Work(run))
 
@@ -116,6 +119,7 @@ def remove_topic(context: Context, request: Request, parameters: tuple[bytes, ..
             in_topic = {uid: offset for uid, offset in offsets.items() if topic_of(uid) == topic.topic_id}
             context.rocket.commit(tuple(removal(group, in_topic)))
         elif is_stored:
+            expect(response)
             await remove_from_topic(context.broker.state, context.proposer, group, topic)
         activity.forget_read(group, topic.topic_id)
         return json_response(response)
@@ -149,7 +153,6 @@ ROUTES = (
         _PATH,
         remove_topic,
         Scope("consume", 1),
-        once=True,
         summary="Delete a consumer group's offsets in one topic",
         parameters=(FORCE,),
         response=api.GroupTopicDeleted,

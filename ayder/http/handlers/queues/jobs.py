@@ -30,6 +30,7 @@ from ayder.broker.queues.operations.job_list import (
 )
 from ayder.broker.state.queues import Queue
 from ayder.broker.state.topics import Topic
+from ayder.broker.writing.request_keys import begin, expect
 from ayder.http.access.audit import audit_request
 from ayder.http.api import queues as api
 from ayder.http.api.errors import Refusal
@@ -145,10 +146,13 @@ def _set_paused(context: Context, request: Request, parameters: tuple[bytes, ...
     if is_paused:
         require_workers(queue, "stop them instead")
 
+    def response() -> api.QueuePaused:
+        return api.QueuePaused(ok=True, paused=is_paused, in_flight=sum(records.leased for records in queue.in_flight.values()))
+
     async def run() -> Response:
+        expect(response())
         await context.queues.set_paused(queue, topic, is_paused=is_paused)
-        in_flight = sum(records.leased for records in queue.in_flight.values())
-        return json_response(api.QueuePaused(ok=True, paused=is_paused, in_flight=in_flight))
+        return json_response(response())
 
     return Work(run)
 
@@ -181,6 +185,7 @@ def _change(
     require_workers(queue, "to skip a record, use `ayder group seek`")
 
     async def run() -> Response:
+        begin()
         refused = rejected_jobs(await context.queues.change_records(queue, topic, kind, positions), len(positions))
         return response(len(positions) - len(refused), refused)
 
@@ -203,6 +208,7 @@ def dead_letter(context: Context, request: Request, parameters: tuple[bytes, ...
     ranges = ranges_of(list(dict.fromkeys(body.receipts or ())), queue)
 
     async def run() -> Response:
+        begin()
         result = await context.queues.dead_letter(queue, topic, ranges, failure_of(request, body.reason))
         refused = rejected_receipts(result)
         if not result.dead:
@@ -221,6 +227,7 @@ async def _dead_letter_jobs(context: Context, topic: Topic, queue: Queue, positi
             ranges.append((position.partition, position.offset, 1, lease))
         else:
             reasons[position] = _NOT_LEASED
+    begin()
     result = await context.queues.dead_letter(queue, topic, ranges, Failure(reason or "dead-lettered by an operator", OTHER))
     reasons.update({Position(partition, offset): why for partition, _, offset, why in result.rejected})
     refused = [Refusal(**entry) for entry in rejected_jobs(reasons, len(positions))]
