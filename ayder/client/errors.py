@@ -67,7 +67,7 @@ class OutcomeUnknown(AyderError):
     def can_repeat(self) -> bool:
         """Whether ``repeat()`` is safe.
 
-        It is false for a request that could take effect twice, such as a redrive, or the deletion of a group that has changed.
+        It is false for a request that could take effect twice, such as a seek in a cluster below feature level 9.
         """
         return self.again is not None
 

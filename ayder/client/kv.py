@@ -144,7 +144,9 @@ class Keys(Resource[W]):
             into["decoded"] = True
         definition = {"source": {"topic": topic}, "into": into}
         path = f"/streams/{path_segment(name or self.namespace)}"
-        response = yield from self._session.policy.execute(Call("PUT", path, json_of, body=as_bytes(definition)))
+        response = yield from self._session.policy.execute(
+            Call("PUT", path, json_of, body=as_bytes(definition), is_administrative=True)
+        )
         for warning in response.get("warnings", ()):
             logger.warning("%s", warning)
         return bool(response["created"])

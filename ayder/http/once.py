@@ -27,7 +27,7 @@ from ayder.http.errors import STATUS
 from ayder.http.execution.awaiting import response_of
 from ayder.http.messages import HandlerResult, Request, Response, Work
 from ayder.http.parsing.parameter_types import Header
-from ayder.http.parsing.params import parse_query
+from ayder.http.parsing.params import Query, parse_query
 from ayder.http.router import Audit, Route
 from ayder.kv.commands import namespace_prefix
 from ayder.kv.idempotency import DIGEST_BYTES, Use
@@ -58,7 +58,7 @@ def with_idempotency_key(route: Route) -> Route:
     @functools.wraps(route.handler)  # the OpenAPI document takes its name and docstring
     def handler(context: Context, request: Request, parameters: tuple[bytes, ...]) -> HandlerResult:
         key = _KEY_HEADER.read(request)
-        if not key:
+        if not key or Query(request.query).flag("dry_run"):  # a dry run changes nothing, and its rows must not be stored
             return route.handler(context, request, parameters)
         request.is_repeatable = context.broker.state.level >= LEVEL_9
         require_ready(context)

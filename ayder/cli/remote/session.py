@@ -10,6 +10,7 @@ import json
 import secrets
 from collections.abc import Callable
 from contextlib import ExitStack
+from dataclasses import replace
 from functools import cached_property
 from typing import Any
 
@@ -18,12 +19,12 @@ from ayder.cli.exit_codes import DONE, CommandExit, UsageError
 from ayder.cli.parsing.values import duration_ms
 from ayder.cli.remote.targets import DEV_TOKEN, find_target
 from ayder.cli.remote.waiting import report_retries
-from ayder.cli.requests import Call, as_curl, json_call, path_of
+from ayder.cli.requests import Call, as_curl, path_of
 from ayder.cli.runner import Options
 from ayder.client import Client, Reply
-from ayder.client.operations.once import send_once
 from ayder.client.requests import retry_policy
 from ayder.client.requests.plans import Plan
+from ayder.client.requests.raw_requests import is_administrative
 from ayder.client.requests.retry_policy import RetryPolicy
 
 
@@ -59,14 +60,16 @@ class Node:
         if self._is_printing:
             self.print_call(call)
             raise CommandExit(DONE)
+        if call.is_repeatable and is_administrative(call.method, call.path, call.body or b""):
+            request = retry_policy.Call(call.method, call.target, lambda reply: reply, {}, call.body or b"", call.headers)
+            return self._execute(replace(request, is_administrative=True, timeout=timeout_s))
         key = secrets.token_hex(12) if call.needs_key and "Idempotency-Key" not in call.headers else None
         if call.upload_s:  # the ``wait`` of ``api`` would also extend an explicit ``--timeout``
             headers = {**call.headers, "idempotency-key": key} if key else call.headers
             upload = retry_policy.Call(call.method, call.target, lambda reply: reply, {}, call.body or b"", headers)
             upload.repeatable = call.is_repeatable
             upload.upload_s = call.upload_s
-            reply: Reply = self.run(lambda policy: policy.execute(upload))
-            return reply
+            return self._execute(upload)
         return self.client.api(
             call.method,
             call.target,
@@ -78,6 +81,10 @@ class Node:
             wait=(call.query.get("wait_ms") or 0) / 1000,
         )
 
+    def _execute(self, request: retry_policy.Call[Reply]) -> Reply:
+        reply: Reply = self.run(lambda policy: policy.execute(request))
+        return reply
+
     def json(self, call: Call, timeout_s: float | None = None) -> Any:
         return json.loads(self.ask(call, timeout_s).body)
 
@@ -85,16 +92,8 @@ class Node:
         return self.json(Call("GET", path_of(*segments), query))
 
     def delete(self, *segments: str, force: bool = False) -> Any:
-        """Delete the resource at a path. A retry spares one that was created since with the same name."""
-        if self._is_printing or not all(segments):  # the node reports an empty name
-            return self.json(Call("DELETE", path_of(*segments), {"force": 1} if force else {}, is_repeatable=False))
-        return self.run(lambda policy: send_once(policy, "DELETE", path_of(*segments), force=force))
-
-    def post_once(self, path: str, fields: dict[str, Any]) -> Any:
-        """Send a seek or a purge, which a retry does not repeat."""
-        if self._is_printing:
-            return self.json(json_call("POST", path, fields))
-        return self.run(lambda policy: send_once(policy, "POST", path, fields))
+        call = Call("DELETE", path_of(*segments), {"force": 1} if force else {})
+        return self.json(call._replace(is_repeatable=all(segments)))  # a path with an empty name is not recognised
 
     def run(self, plan_with: Callable[[RetryPolicy], Plan[Any]]) -> Any:
         """Run one of the client's internal operations, which ``plan_with`` builds from the retry policy."""

@@ -7,16 +7,21 @@ import re
 from typing import Any
 
 _URGENT_PATH = re.compile(r"/broker/(commit|queue/[^/]+/[^/]+/(receive|extend|ack|nack|release|dead-letter))")
-_DESTRUCTIVE_PATH = re.compile(r"/broker/(erase|delete-before|groups/[^/]+/reset|queue/[^/]+/[^/]+/(purge|discard))")
+_ADMINISTRATIVE_PATH = re.compile(
+    r"/broker/(erase|delete-before|retention|topics(/[^/]+(/schema)?)?|groups/[^/]+(/reset|/topics/[^/]+)?)"
+    r"|/broker/queue/[^/]+/[^/]+(/(limits|filter|hold|pause|resume|purge|redrive|discard|cancel|run-now|dead-letter))?"
+    r"|/(schedules|streams)/[^/]+(/(pause|resume|run))?"
+    r"|/schemas/[^/]+"
+)
 
 
-def is_destructive(method: str, path: str, body: bytes) -> bool:
-    """Return whether the request ignores an idempotency key, so that a retry would also affect what was written meanwhile."""
-    if method == "DELETE":
-        return not path.startswith("/kv/")
+def is_administrative(method: str, path: str, body: bytes) -> bool:
+    """Return the request's ``Call.is_administrative``."""
+    if method in ("GET", "HEAD", "OPTIONS"):
+        return False
     if path == "/broker/commit":
         return any(commit.get("reset") for commit in _objects(_parsed(body)))
-    return _DESTRUCTIVE_PATH.fullmatch(path) is not None
+    return _ADMINISTRATIVE_PATH.fullmatch(path) is not None
 
 
 def is_urgent(path: str, body: bytes) -> bool:

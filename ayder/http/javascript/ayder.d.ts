@@ -256,8 +256,8 @@ export interface RequestOptions extends CallOptions {
   body?: unknown;
   idempotencyKey?: string;
   /**
-   * Whether to retry after an attempt that may have taken effect. Default: only reads, and writes with an idempotency key,
-   * apart from the deletions, purges, erasures and seeks that ignore the key.
+   * Whether to retry after an attempt that may have taken effect. Default: only reads, and writes with an idempotency key;
+   * administrative ones, such as seeks and deletions, from feature level 9 on.
    */
   repeatable?: boolean;
   /** Extra time for a long poll or other slow request. Default: `query.wait_ms`. */

@@ -14,7 +14,7 @@ from ayder.cli.remote.deletions import delete_each
 from ayder.cli.remote.listing import paginate, print_json, print_lines, print_table, report_result
 from ayder.cli.remote.offsets import position_argument
 from ayder.cli.remote.session import Node
-from ayder.cli.requests import path_of, without_none
+from ayder.cli.requests import json_call, path_of, without_none
 from ayder.cli.runner import Action, Options, argument
 
 _GROUPS = path_of("broker", "groups")
@@ -76,14 +76,14 @@ def _seek(options: Options) -> None:
     if place.kind != "offset":
         body = without_none({"topic": options.topic, "to": place.word, "partition": options.partition})
         path = path_of("broker", "groups", options.group, "reset")
-        response = node.post_once(path, body)
+        response = node.json(json_call("POST", path, body))
     elif options.partition is None:
         raise UsageError("an offset is valid in only one partition, so --partition is required when seeking to an offset")
     else:
         body = {"topic": options.topic, "group": options.group, "partition": options.partition}
-        response = node.post_once(path_of("broker", "commit"), {**body, "next_offset": place.value, "reset": True})
+        response = node.json(json_call("POST", path_of("broker", "commit"), {**body, "next_offset": place.value, "reset": True}))
         response = {"partitions": [{"partition": options.partition, "next_offset": place.value}], **response}
-    places = ", ".join(f"{part['partition']}: {part['next_offset']}" for part in response.get("partitions", ())) or place.word
+    places = ", ".join(f"{part['partition']}: {part['next_offset']}" for part in response["partitions"])
     report_result(options, response, f"{options.group} will resume {options.topic} at (partition: offset) {places}")
     if "warning" in response:
         say(f"warning: {response['warning']}")

@@ -62,8 +62,7 @@ def _resume(options: Options) -> None:
 
 
 def _run(options: Options) -> None:
-    call = json_call("POST", path_of("schedules", options.name, "run"), {})
-    response = Node(options).json(call._replace(is_repeatable=False))
+    response = Node(options).json(json_call("POST", path_of("schedules", options.name, "run"), {}))
     report_result(options, response, "schedule {schedule} produced {partition}:{offset} in {topic}".format_map(response))
 
 
