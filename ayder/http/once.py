@@ -95,9 +95,9 @@ class _Attempt:
             running.remove(identity)
 
     def _use(self, identity: bytes) -> Use:
-        # Only the route's own parameters count, since ``forward`` and the like may differ between attempts.
+        # Only the parameters that say what to do count, since ``forward``, ``timeout_ms`` and the like may differ in a retry.
         query = parse_query(self._request.query)
-        options = [query.get(parameter.name.encode()) for parameter in self._route.parameters]
+        options = [query.get(parameter.name.encode()) for parameter in self._route.parameters if parameter.name != "timeout_ms"]
         # The key is stored only as a hash, so it keeps the digest from revealing what an erasure's body has named.
         digest = _hash(self._key, self._route.method, self._route.template, self._parameters, options, self._request.body)
         kv = self._context.kv
