@@ -219,13 +219,13 @@ async def test_a_group_that_is_used_during_a_sweep_is_kept(clocks, monkeypatch):
         await commit(client, "idle", "commits", "reads")
         clocks.pass_ms(IDLE_MS + 1)
         broker.proposer.propose(CommitOffsets((CommitOffset(broker.topic("t").topic_id, 0, "commits", 1),)))
-        propose = broker.proposer.propose
+        propose = broker.proposer.propose_removal
 
-        def read_and_propose(command, **options):
+        def read_and_propose(commands):
             broker.group_activity.read("reads")
-            return propose(command, **options)
+            return propose(commands)
 
-        monkeypatch.setattr(broker.proposer, "propose", read_and_propose)
+        monkeypatch.setattr(broker.proposer, "propose_removal", read_and_propose)
         assert await swept(client) == ["commits", "reads"]
 
 
@@ -237,15 +237,15 @@ async def test_a_commit_during_a_sweep_is_not_undone_by_its_next_entry(clocks, m
             await client.post(f"/broker/topics/t/produce-ndjson?partition={number}", b"0\n1")
             await client.post("/broker/commit", [{"topic": "t", "group": one, "partition": number, "offset": 0} for one in "abc"])
         clocks.pass_ms(IDLE_MS + 1)
-        topic, propose = broker.topic("t"), broker.proposer.propose
+        topic, propose = broker.topic("t"), broker.proposer.propose_removal
 
-        def propose_and_commit(command, **options):
-            monkeypatch.setattr(broker.proposer, "propose", propose)
-            waiter = propose(command, **options)
-            propose(CommitOffsets((CommitOffset(topic.topic_id, 2, "c", 1),)))
-            return waiter
+        def propose_and_commit(commands):
+            monkeypatch.setattr(broker.proposer, "propose_removal", propose)
+            waiters = propose(commands)
+            broker.proposer.propose(CommitOffsets((CommitOffset(topic.topic_id, 2, "c", 1),)))
+            return waiters
 
-        monkeypatch.setattr(broker.proposer, "propose", propose_and_commit)
+        monkeypatch.setattr(broker.proposer, "propose_removal", propose_and_commit)
         await client.node.idle_groups.sweep()
         await client.produce("other", b"x")
         assert broker.state.groups.get("c", topic.partitions[2].uid) == 1
