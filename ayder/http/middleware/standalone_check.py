@@ -5,10 +5,12 @@ requests that member's ``/ready``. The two exchange their epochs (``node/cluster
 
     request     Ayder-Membership: <sender's id> <sender's epoch> <signature>
     response    Ayder-Membership: <receiver's epoch>        only from a standalone node
+                Ayder-Membership-Signature: <signature>     if the request's signature was right
 
-``/ready`` needs no token, and a stranger must not be able to cause a warning. The request is therefore signed with the cluster
-id, which a standalone node chooses at random and keeps when it is converted. A node that has lost its disk has another id, so
-only the cluster warns of that one.
+``/ready`` needs no token, and a stranger must not be able to cause a warning, let alone stop a node. The messages are therefore
+signed with the cluster id, which a standalone node chooses at random and keeps when it is converted. A node that has lost its
+disk has another id, so only the cluster warns of that one. A node that has been a member before may have an id that anyone can
+derive from ``cluster.name``, so it warns too, but does not withdraw.
 """
 
 from __future__ import annotations
@@ -25,9 +27,12 @@ from ayder.http.middleware.forwarding import Forwarder
 from ayder.http.upstream.connection import UpstreamError
 from ayder.model.clocks import next_wake
 from ayder.model.entries import NodeId
+from ayder.node.cluster.members import may_have_memberships
 from ayder.node.node import Node
+from ayder.raft.peers.handshake import Epoch
 
 _HEADER: Final = b"ayder-membership"
+_SIGNATURE_HEADER: Final = b"ayder-membership-signature"
 _CLAIM: Final = re.compile(rb"(?P<claim>(?P<sender>[\w.-]{1,128}) (?P<epoch>\d{1,20})) (?P<signature>[0-9a-f]{64})")
 _EPOCH: Final = re.compile(rb"\d{1,20}")
 _INTERVAL_S: Final = 2.0
@@ -40,9 +45,14 @@ def answer_check(node: Node, request: Request) -> Headers:
     match = _CLAIM.fullmatch(request.header(_HEADER) or b"")
     if match is None:
         return ()
-    if hmac.compare_digest(match["signature"], _sign(node, match["claim"], receiver=node.config.raft.node_id)):
-        node.members.conflicts.refused(match["sender"].decode(), int(match["epoch"]))
-    return ((_HEADER, b"%d" % node.broker.membership_epoch),)
+    epoch = b"%d" % node.broker.membership_epoch
+    if not hmac.compare_digest(match["signature"], _sign(node, match["claim"], receiver=node.config.raft.node_id)):
+        return ((_HEADER, epoch),)
+
+    sender = match["sender"].decode()
+    has_secret_id = not (node.broker.state.membership_index or may_have_memberships(node.config, node.broker.store))
+    node.members.conflicts.refused(sender, Epoch(int(match["epoch"]), is_committed=has_secret_id))
+    return ((_HEADER, epoch), (_SIGNATURE_HEADER, _sign(node, epoch, receiver=sender)))
 
 
 async def check_unreachable_members(node: Node, forwarder: Forwarder) -> None:
@@ -72,7 +82,9 @@ async def _check(node: Node, forwarder: Forwarder, peer: NodeId) -> None:
     headers = dict(response.headers)
     epoch = headers.get(_HEADER, b"")
     if headers.get(b"ayder-node") == peer.encode() and _EPOCH.fullmatch(epoch):
-        members.conflicts.refused_by(peer, int(epoch))
+        signature = _sign(node, epoch, receiver=node.config.raft.node_id)
+        is_signed = hmac.compare_digest(headers.get(_SIGNATURE_HEADER, b""), signature)
+        members.conflicts.refused_by(peer, Epoch(int(epoch), is_committed=is_signed))
 
 
 def _sign(node: Node, claim: bytes, *, receiver: NodeId) -> bytes:

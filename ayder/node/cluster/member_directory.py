@@ -40,6 +40,7 @@ from ayder.raft.membership import MemberAddress, Membership
 from ayder.raft.messages import (
     EntryRequest,
     InstallSnapshot,
+    MembershipNotice,
     MembersQuery,
     MembersReply,
     Message,
@@ -180,7 +181,11 @@ class MemberDirectory:
         if removal is not None:
             return [removal.message]
         peers = self.peer_status()
-        reasons = [f"{name} refuses this node: {peer.refusal}" for name, peer in sorted(peers.items()) if peer.refusal]
+        refusing = [name for name, peer in sorted(peers.items()) if peer.refusal and not peer.is_too_old]
+        reasons = [f"{name} refuses this node: {peers[name].refusal}" for name in refusing]
+        reasons += self.conflicts.no_leader_reasons()
+        if self.network is not None:
+            reasons += self.network.version_warnings()
         connected = [name for name, peer in peers.items() if peer.connected and peer.connected_to_us]
         consensus = self._driver.consensus
         if unrelated := ", ".join(sorted(consensus.rollback.unrelated.intersection(connected))):
@@ -224,6 +229,8 @@ class MemberDirectory:
         elif isinstance(message, MembersReply):
             self._learn(message)
             self.conflicts.received_members(message)
+        elif isinstance(message, MembershipNotice):
+            self.conflicts.received_notice(message)
         elif isinstance(message, RecordsRequest | RecordsReply | EntryRequest):
             self.repair_message(message)
         elif isinstance(message, Probe | ProbeReply):

@@ -212,7 +212,8 @@ class Placement:
         if self._conflicts.is_outdated:
             return
         for name, peer in sorted(self.member_health().items()):
-            is_away = peer.unreachable_s >= _UNREACHABLE_S and name not in self._conflicts.outdated_peers
+            is_refused = peer.is_too_old or name in self._conflicts.outdated_peers  # which has its own warning
+            is_away = peer.unreachable_s >= _UNREACHABLE_S and not is_refused
             if is_away and self._consensus.membership.is_voter(name):
                 yield f"this node cannot reach the voter {name}; start it, or check the network between the nodes"
 

@@ -36,6 +36,8 @@ class PeerHealth:
 
     is_reachable: bool
     unreachable_s: float = 0.0
+    is_too_old: bool = False
+    """Whether the peer is running, but is refused because of its release."""
     round_trip_s: float | None = None
     """The median of the latest round trips."""
     sync_s: float | None = None
@@ -134,7 +136,7 @@ class Probes:
         now = trio.current_time()
         peer = self._peers.get(name) or _Peer(now)
         if not _is_reachable(status):
-            return PeerHealth(is_reachable=False, unreachable_s=now - peer.reached_at)
+            return PeerHealth(is_reachable=False, unreachable_s=now - peer.reached_at, is_too_old=status.is_too_old)
         round_trip_s = statistics.median_low(peer.round_trips_s) if peer.round_trips_s else status.rtt_s
         if peer.probe is None:
             return PeerHealth(is_reachable=True, round_trip_s=round_trip_s)

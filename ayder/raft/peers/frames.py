@@ -43,6 +43,7 @@ class FrameType(enum.IntEnum):
     REFUSAL = 2
     PING = 3
     EPOCH = 4
+    COMMITTED_EPOCH = 5
     REQUEST_VOTE = 16
     VOTE_REPLY = 17
     APPEND_ENTRIES = 18
@@ -63,6 +64,7 @@ class FrameType(enum.IntEnum):
     ENTRY_REQUEST = 33
     PROBE = 34
     PROBE_REPLY = 35
+    MEMBERSHIP_NOTICE = 36
 
 
 class ProtocolError(Exception):

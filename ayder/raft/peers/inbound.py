@@ -32,6 +32,8 @@ from ayder.model.entries import NodeId
 from ayder.raft.messages import Message, PeerReport
 from ayder.raft.peers.frames import ProtocolError
 from ayder.raft.peers.handshake import (
+    FIRST_WITH_COMMITTED_EPOCHS,
+    NEWEST_VERSION,
     OLDEST_VERSION,
     Epoch,
     Hello,
@@ -167,6 +169,8 @@ class InboundPeers:
         """The newest connection of each peer."""
         self._read_locks: dict[NodeId, trio.Lock] = {}
         """For each peer, a lock held by the connection that is being read."""
+        self._too_old_at: dict[NodeId, float] = {}
+        """The Trio time at which each member was last refused because of its old protocol version."""
         self._next_rejection_log = 0.0
         """The Trio time before which rejections are only counted, and not logged."""
         self._unlogged_rejections = 0
@@ -184,6 +188,11 @@ class InboundPeers:
         connection = self._current.get(peer)
         return 0 if connection is None else connection.newest_version
 
+    def is_too_old(self, peer: NodeId) -> bool:
+        """Return whether ``peer`` keeps dialling this node, but supports no protocol version that this node accepts."""
+        refused_at = self._too_old_at.get(peer)
+        return refused_at is not None and trio.current_time() - refused_at < self._limits.silence_timeout_s
+
     def require_version(self, oldest: int) -> None:
         """Stop accepting protocol versions older than ``oldest``, and disconnect peers that support nothing newer."""
         self._oldest_version = oldest
@@ -196,6 +205,7 @@ class InboundPeers:
 
     def forget(self, peer: NodeId) -> None:
         """Disconnect a peer that was removed from the cluster."""
+        self._too_old_at.pop(peer, None)
         if peer in self._current:
             self._current[peer].end("the peer is no longer a cluster member")
 
@@ -249,6 +259,7 @@ class InboundPeers:
                 await stream.tls.handshake()
             hello = await read_hello(stream)
 
+            self._note_version(hello, stream)
             reason = self._check_hello(hello, stream)
             if reason:
                 await self._refuse(stream, hello, reason)
@@ -257,6 +268,16 @@ class InboundPeers:
             await stream.send_all(encode_hello(self._reply_to(hello)))
         return hello
 
+    def _note_version(self, hello: Hello, stream: trio.abc.Stream) -> None:
+        """Record whether a member is too old. The cluster id is not compared, because a joining node has yet to adopt it."""
+        acceptable = attrs.evolve(hello, cluster_id=self.cluster_id, oldest=OLDEST_VERSION, newest=NEWEST_VERSION)
+        if self._rejection_reason(acceptable, stream) is not None:
+            return
+        if hello.newest < self._oldest_version:
+            self._too_old_at[hello.sender] = trio.current_time()
+        else:
+            self._too_old_at.pop(hello.sender, None)
+
     async def _refuse(self, stream: trio.abc.Stream, hello: Hello, reason: str) -> None:
         """Tell a peer why it is refused. If that is only because it is not a member, exchange epochs with it."""
         epochs = self._epochs
@@ -264,10 +285,10 @@ class InboundPeers:
         if not can_compare or epochs is None or (own_epoch := epochs.own_epoch()) is None:
             await stream.send_all(encode_refusal(reason))
             return
-        await stream.send_all(encode_epoch(own_epoch))
+        await stream.send_all(encode_epoch(Epoch(own_epoch, is_committed=hello.newest >= FIRST_WITH_COMMITTED_EPOCHS)))
         claim = await read_handshake(stream)
         if isinstance(claim, Epoch):
-            epochs.refused(hello.sender, claim.index)
+            epochs.refused(hello.sender, claim)
 
     def _reply_to(self, hello: Hello) -> Hello:
         """Return this node's hello for a peer that it accepts."""

@@ -39,6 +39,7 @@ from ayder.model.entries import NodeId
 from ayder.raft.messages import (
     AppendEntries,
     EntryRequest,
+    MembershipNotice,
     MembersQuery,
     MembersReply,
     Message,
@@ -50,6 +51,7 @@ from ayder.raft.messages import (
 )
 from ayder.raft.peers.frames import ProtocolError
 from ayder.raft.peers.handshake import (
+    FIRST_WITH_COMMITTED_EPOCHS,
     HANDSHAKE_BYTES,
     Epoch,
     HandshakeReader,
@@ -145,9 +147,15 @@ class OutboundPeer:
     def queued_messages(self) -> int:
         return len(self._queue)
 
+    @property
+    def _knows_notices(self) -> bool:
+        return self.connected and self.newest_version >= FIRST_WITH_COMMITTED_EPOCHS
+
     def send(self, message: Message) -> None:
         """Queue a message for the peer. Raises ``ValueError`` if the message exceeds the frame size limit."""
         if not self.connected and isinstance(message, _ONLY_WHILE_CONNECTED):
+            return
+        if isinstance(message, MembershipNotice) and not self._knows_notices:  # the peer would disconnect
             return
 
         pieces = self._encode(message)
@@ -273,8 +281,9 @@ class OutboundPeer:
     async def _answer_epoch(self, stream: trio.abc.Stream, epoch: Epoch) -> NoReturn:
         """Send this node's epoch to a peer that does not know it as a member, and raise ``Refused``."""
         if self._epochs is not None:
-            self._epochs.refused_by(self.peer, epoch.index)
-            await stream.send_all(encode_epoch(self._epochs.claim_for(self.peer)))
+            self._epochs.refused_by(self.peer, epoch)
+            claim = attrs.evolve(epoch, index=self._epochs.claim_for(self.peer))  # in the kind of frame that the peer knows
+            await stream.send_all(encode_epoch(claim))
         raise Refused(not_a_member(self._hello.sender))
 
     def _accept_hello(self, reply: Hello) -> None:

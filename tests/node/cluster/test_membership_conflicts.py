@@ -1,4 +1,4 @@
-"""Both sides warn of a node that runs on a copy from before a membership change, and ordinary changes cause no such warning."""
+"""A node on a copy from before a membership change stops leading, and both sides warn. Ordinary changes have neither effect."""
 
 import shutil
 
@@ -6,6 +6,8 @@ import pytest
 import trio
 
 from ayder.cli.commands.admin.diagnosis import PROBLEM, findings
+from ayder.http.middleware import standalone_check
+from ayder.raft.peers import inbound
 from tests.support.growing import FIRST, growing
 from tests.support.soak import in_soak
 from tests.support.waiting import until
@@ -57,6 +59,18 @@ async def assert_warns(cluster, name, *, of):
     assert f"cannot reach the voter {of}" not in str(ready)
 
 
+async def assert_withdrawn(cluster, name):
+    """Check that the node says why it is not ready, acknowledges no write, and serves only local reads."""
+    ready = await readiness(cluster, name)
+    assert not ready["ready"]
+    assert any(PHRASE in reason for reason in ready["reasons"]), ready
+    assert "replaying" not in str(ready)
+    client = cluster.clients[name]
+    await client.call("PUT", "/kv/app/doomed", b"value", ok=503)
+    await client.get("/kv/app/doomed", ok=503)
+    await client.get("/kv/app/doomed?consistency=local", ok=404)
+
+
 @pytest.mark.parametrize("restored", [(FIRST, SECOND), (FIRST,)], ids=["majority", "minority"])
 @pytest.mark.parametrize("history", ["kept running", "restarted", in_soak("checkpointed")])
 async def test_both_sides_warn_of_snapshots_from_before_a_replacement(tmp_path, restored, history):
@@ -81,6 +95,7 @@ async def test_both_sides_warn_of_snapshots_from_before_a_replacement(tmp_path, 
             await assert_warns(cluster, name, of=FOURTH)
             await assert_warns(cluster, FOURTH, of=name)
             assert THIRD not in str(await readiness(cluster, name))
+            await assert_withdrawn(cluster, name)
 
 
 @pytest.mark.parametrize("is_disk_lost", [False, True], ids=["snapshot", "empty disk"])
@@ -101,6 +116,7 @@ async def test_a_member_that_runs_standalone_again_is_reported_until_it_stops(tm
             assert (await readiness(cluster, FIRST))["warnings"] == []
         else:
             await assert_warns(cluster, FIRST, of=SECOND)
+            await assert_withdrawn(cluster, FIRST)
 
         await cluster.stop(FIRST)
         await trio.sleep(11)
@@ -146,16 +162,82 @@ async def test_both_sides_warn_of_a_snapshot_from_the_middle_of_a_conversion(tmp
         await cluster.promote(SECOND, THIRD)
         await go_back(cluster, FIRST)
         await assert_warns(cluster, FIRST, of=SECOND)
+        await assert_withdrawn(cluster, FIRST)
         assert "lost entries that it had acknowledged" in str(await readiness(cluster, SECOND))
 
 
-async def test_removed_nodes_that_elect_a_leader_on_their_snapshots_warn(tmp_path):
+@pytest.mark.parametrize("is_standalone", [False, True], ids=["sole member", "standalone again"])
+async def test_removed_nodes_that_elect_a_leader_on_their_snapshots_withdraw(tmp_path, is_standalone):
     async with growing(tmp_path, **TIMERS) as cluster:
         await cluster.grow(SECOND, THIRD)
         await take_snapshots(cluster, SECOND, THIRD)
         await cluster.leader.post("/ha/membership/remove", {"node_ids": [SECOND, THIRD]})
+        if is_standalone:
+            await cluster.stop(FIRST)
+            await cluster.start(FIRST)
         await go_back(cluster, SECOND, THIRD)
-        await assert_warns(cluster, (await readiness(cluster, SECOND))["leader"], of=FIRST)
+        await assert_withdrawn(cluster, SECOND)
+        await assert_withdrawn(cluster, THIRD)
+        assert (await readiness(cluster, FIRST))["ready"]
+
+
+async def run_outdated_cluster(cluster, leader):
+    """Replace the third member by the fourth, and go back to the first three, while the fourth is down."""
+    await cluster.grow(SECOND, THIRD)
+    await take_snapshots(cluster, FIRST, SECOND, THIRD)
+    await cluster.grow(FOURTH)
+    await cluster.leader.post("/ha/membership/remove", {"node_id": THIRD})
+    await trio.sleep(3)
+    await cluster.stop_all()
+    await start_on_snapshots(cluster, FIRST, SECOND, THIRD)
+    await cluster.settle()
+    await lead(cluster, leader)
+
+
+@pytest.mark.parametrize("leader", [FIRST, THIRD], ids=["still a member", "removed since"])
+async def test_a_leader_withdraws_as_soon_as_a_newer_member_returns_and_until_it_restarts(tmp_path, leader):
+    async with growing(tmp_path, *OTHERS, **TIMERS) as cluster:
+        await run_outdated_cluster(cluster, leader)
+        await cluster.start(FOURTH)
+        await trio.sleep(1)
+        assert not (await readiness(cluster, leader))["ready"]
+
+        await cluster.stop(FOURTH)
+        await trio.sleep(15)
+        for name in (FIRST, SECOND, THIRD):
+            await assert_withdrawn(cluster, name)
+
+        await cluster.stop_all()
+        for name in (FIRST, SECOND, THIRD):
+            await cluster.start(name)
+        await cluster.settle()
+
+
+async def test_an_epoch_that_may_be_uncommitted_causes_only_a_warning(tmp_path, monkeypatch):
+    """A learner of the previous release also claims a membership entry that no majority has stored."""
+    monkeypatch.setattr(inbound, "FIRST_WITH_COMMITTED_EPOCHS", 255)
+    async with growing(tmp_path, *OTHERS, **TIMERS) as cluster:
+        await run_outdated_cluster(cluster, FIRST)
+        await cluster.start(FOURTH)
+        await trio.sleep(8)
+        await assert_warns(cluster, FIRST, of=FOURTH)
+        assert (await readiness(cluster, FIRST))["ready"]
+
+
+@pytest.mark.parametrize("flaw", ["wrong signature", "the id may be public"])
+async def test_a_stranger_cannot_stop_a_standalone_node(tmp_path, flaw):
+    async with growing(tmp_path, **TIMERS) as cluster:
+        if flaw == "the id may be public":
+            await cluster.grow(SECOND)
+            await cluster.leader.post("/ha/membership/remove", {"node_id": SECOND})
+            await cluster.stop_all()
+            await cluster.start(FIRST)
+            await cluster.settle()
+        client = cluster.clients[FIRST]
+        claim = b"stranger 1000000"
+        signature = standalone_check._sign(client.node, claim, receiver=SECOND if flaw == "wrong signature" else FIRST)
+        await client.call("GET", "/ready", headers={"Ayder-Membership": (claim + b" " + signature).decode()}, ok=200)
+        await client.call("PUT", "/kv/app/key", b"value", ok=200)
 
 
 async def test_both_sides_warn_if_the_newer_members_return_and_elect_a_leader(tmp_path):
