@@ -128,6 +128,7 @@ function continuous(text, result) {
   const keys = h("input", { autocomplete: "off", spellcheck: "false" });
   const late = h("input", { autocomplete: "off", spellcheck: "false" });
   const maxAhead = h("input", { type: "number", min: 0, step: 1 });
+  const futureTimes = h("input", { type: "checkbox" });
   const dry = h("input", { type: "checkbox", checked: true });
   const parts = h(
     "div.fields",
@@ -136,7 +137,8 @@ function continuous(text, result) {
     field("Output topic", topic),
     field("Output KV namespace", keys),
     field("Topic for late records", late, "Only with windows or a join"),
-    field("Maximum time ahead (ms)", maxAhead, "A time further in the future closes no window"),
+    field("Maximum time ahead (ms)", maxAhead, "A time further ahead is ignored. Default: one day"),
+    h("label.switch", {}, futureTimes, "Let future times close windows"),
     h("label.switch", {}, dry, "Dry run (preview the output only)"),
   );
   const sheet = form([parts], "Create", async () => {
@@ -145,6 +147,7 @@ function continuous(text, result) {
     const body = { ...(await definition(text.value)), ...(Object.keys(into).length > 0 && { into }) };
     if (late.value) body.into = { ...body.into, late: late.value };
     if (maxAhead.value) body.max_ahead_ms = Number(maxAhead.value);
+    if (futureTimes.checked) body.future_times = true;
     const options = { body, query: { dry_run: dry.checked ? 1 : null }, exact: true };
     const response = await call("PUT", ["streams", name.value], options);
     if (dry.checked) {

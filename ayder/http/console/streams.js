@@ -124,6 +124,7 @@ function progress(info) {
       table && ["Output KV namespace", h("a", { href: `#/keys/${encodeURIComponent(table)}` }, table)],
       info.watermark_ms !== null && ["Watermark", dateTime(info.watermark_ms, { exact: true })],
       maxAhead !== null && ["Ignores times ahead by more than", `${count(maxAhead)} ms`],
+      info.definition.future_times && ["Future times", "Close windows"],
       info.stepped_at_ms > 0 && ["Last step", dateTime(info.stepped_at_ms)],
       ...Object.entries(dropped)
         .filter(([kind]) => info[kind])

@@ -7,7 +7,8 @@ the source offsets atomically, as one *step* (``steps``). Read ``runner.py`` fir
 The last two operators keep each key's latest record. ``broker/cleaning/table_positions.py`` tells retention how far they have
 read.
 
-* ``watermark`` advances a query's watermark, also for idle partitions. ``producer_clocks`` decides which times it sees.
+* ``watermark`` advances a query's watermark, also for idle partitions. ``producer_clocks`` decides which times it sees, and
+  ``upstream`` makes it wait for the queries and pipelines that write the sources.
 * ``late_records`` copies the records that the watermark has passed, and ``time_warnings`` explains why they were late.
 * ``erasure_fence`` stops a query before it would write erased data, and ``memory_guard`` before it would exhaust the node's
   memory.

@@ -25,7 +25,8 @@ what goes into each step.
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from functools import partial
 from typing import Any, Final
 
 from ayder.schemas.decoding import Codec
@@ -56,6 +57,12 @@ _MAX_STEP_GROUP_BYTES: Final = 4 << 20
 * the groups that it rewrites, if the query has a ``list`` aggregate;
 * the rows of the closed windows that it emits.
 """
+
+
+def _last_end_ms(ends: Callable[[int], tuple[int, int]] | None, time_ms: int) -> int:
+    assert ends is not None
+    _, last_end_ms = ends(time_ms)
+    return last_end_ms
 
 
 class GroupingQuery(QueryOperator):
@@ -90,7 +97,7 @@ class GroupingQuery(QueryOperator):
         self._count_values_skipped_by(self._grouping)  # to warn of values that an aggregate cannot use, such as text in a sum
         self._state = GroupState(self._grouping, spec.aggregate.measures, self._limits)
         self._rows = GroupRows(spec)
-        self.clocks = ProducerClocks(self.watermark, spec.max_ahead_ms, future_times=spec.future_times)
+        self.clocks = ProducerClocks(spec, self.watermark, due_at=partial(_last_end_ms, self._window_ends))
         self.late_records = LateRecords(self.watermark, lateness_ms=self._lateness_ms, makes_copies=copies_late_records)
 
         self._closed: deque[Group] = deque()
@@ -114,9 +121,8 @@ class GroupingQuery(QueryOperator):
 
     # -- records ----------------------------------------------------------------------------------------------------
     def feed(self, batch: Batch) -> int:
-        if (ends := self._window_ends) is not None:
-            self.clocks.repair(batch, lambda time_ms: ends(time_ms)[1])
-            self.clocks.start_batch(batch)
+        if self._has_windows and self.clocks.start_batch(batch):
+            self._forget_future_sessions()
         consumed = super().feed(batch)
         self._collect_closed()
         return consumed
@@ -137,6 +143,8 @@ class GroupingQuery(QueryOperator):
             if time_ms is None:
                 self.counters.without_time += 1
             elif self._has_windows:
+                if self.clocks.deferred:
+                    self.clocks.settle(batch.written[index])
                 watermark_ms = self.watermark.value
                 is_accepted = self._grouping.feed(element, time_ms, watermark_ms)
                 if not is_accepted or (self._is_hopping and watermark_ms is not None and time_ms < watermark_ms):
@@ -205,27 +213,16 @@ class GroupingQuery(QueryOperator):
         if not self._has_windows:
             return
 
-        # While the input is idle, the wall clock may advance the watermark up to ``horizon_ms``. That can make records late,
-        # so it is worthwhile only if rows are waiting for their windows to close.
-        horizon_ms = None
-        beyond_ms = None
-        if self._topic_gets_final_results:
-            horizon_ms = self._last_window_end_ms
-            if horizon_ms is not None:
-                horizon_ms, beyond_ms = self._without_ignored_times(horizon_ms)
-        self.watermark.advance_clock(now_ms, reads, horizon_ms, beyond_ms)
-        self.clocks.advance_clock(now_ms)
+        # While the input is idle, the wall clock may advance the watermark up to ``last_ms``. That can make records late, so
+        # it is worthwhile only if rows are waiting for their windows to close.
+        last_ms = self._last_window_end_ms if self._topic_gets_final_results else None
+        self.clocks.advance_clock(now_ms, reads, self._grouping.next_end_ms(), last_ms)
         self._collect_closed()
 
-    def _without_ignored_times(self, horizon_ms: int) -> tuple[int, int | None]:
-        """Return the horizon of the times that the watermark has seen, and the end of the next window if that is beyond it."""
-        assert self._window_ends is not None
-        if newest := self.watermark.newest_by_partition():
-            _, last_end_ms = self._window_ends(max(newest.values()))
-            horizon_ms = min(horizon_ms, last_end_ms)
-        next_end_ms = self._grouping.next_end_ms()
-        is_beyond = next_end_ms is not None and next_end_ms > horizon_ms
-        return horizon_ms, next_end_ms if is_beyond else None
+    def _forget_future_sessions(self) -> None:
+        """Forget the closed sessions that end after a rewound watermark. All records of their groups would be late."""
+        if self._session_gap_ms is not None and self.watermark.value is not None:
+            self._state.discard_session_ends(after_ms=self.watermark.value)
 
     def _collect_closed(self) -> None:
         """Move a limited number of closed groups from the grouping to ``_closed``."""
@@ -376,7 +373,11 @@ class GroupingQuery(QueryOperator):
 
     # -- stored state -----------------------------------------------------------------------------------------------
     def step_metadata(self) -> Any:
-        return (self.counters.dump(), self.watermark.dump(), self._grouping.counts)
+        watermark = self.clocks.dump() if self._has_windows else self.watermark.dump()
+        return (self.counters.dump(), watermark, self._grouping.counts)
+
+    def _load_watermark(self, state: Any) -> None:
+        self.clocks.load(state)
 
     def load(self, number: int, state: bytes) -> None:
         group = self._state.load(number, state)
@@ -389,6 +390,7 @@ class GroupingQuery(QueryOperator):
         _counters, _watermark, grouping_counts = metadata
         self._state.finish_loading()
         self._grouping.restore_counts(grouping_counts)
+        self._forget_future_sessions()  # the last task may not have deleted them all
         self._reset_growth()
         self._collect_closed()
 

@@ -20,7 +20,7 @@ import attrs
 from ayder.model.origin import FIRST_WRITTEN, Origin
 from ayder.model.records import Record
 from ayder.streams.continuous.steps import MAX_STEP_BYTES, LateCopy
-from ayder.streams.continuous.watermark import InputWatermark
+from ayder.streams.continuous.watermark import PartitionWatermarks
 from ayder.streams.machine import Batch
 
 _OLD_MS: Final = 15 * 60_000
@@ -49,7 +49,7 @@ class Cause:
 class LateRecords:
     """The late records since the operator was built, and the copies of those in the current step."""
 
-    def __init__(self, watermark: InputWatermark, *, lateness_ms: int, slack_ms: int = 0, makes_copies: bool) -> None:
+    def __init__(self, watermark: PartitionWatermarks, *, lateness_ms: int, slack_ms: int = 0, makes_copies: bool) -> None:
         """``slack_ms`` is how far behind the watermark any record is still accepted, which is the size of a join's window."""
         self._watermark = watermark
         self._lateness_ms = lateness_ms

@@ -1,28 +1,27 @@
 """Builds the messages about event time in a continuous query's status: why records were late, and why windows stay open.
 
-Each message names a record or a partition, and gives a remedy. A remedy's settings are written as JSON, ready to be copied into
-the definition. ``tests/streams/continuous/test_fleet.py`` applies them, and checks that they work.
+Each message names a record, a partition or a writer, and gives a remedy. A remedy's settings are written as JSON, ready to be
+copied into the definition. ``tests/streams/continuous/test_fleet.py`` applies them, and checks that they work.
 """
 
 from __future__ import annotations
 
-import json
 import math
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from typing import Final
 
 from ayder.streams.continuous.grouping_query import GroupingQuery
 from ayder.streams.continuous.join import ContinuousJoin
 from ayder.streams.continuous.late_records import Cause, RecordPosition
 from ayder.streams.continuous.producer_clocks import FutureTime
-from ayder.streams.continuous.spec import StreamJoin, StreamQuery, lateness_of, named_sources, sources_of
+from ayder.streams.continuous.spec import StreamJoin, StreamQuery, lateness_of, sources_of
 from ayder.streams.continuous.steps import ContinuousMachine
+from ayder.streams.continuous.upstream import Pipeline, Upstream, Writer
 from ayder.streams.continuous.watermark import SourcePartition
 from ayder.streams.spec import MAX_DURATION_MS
 
 _MAX_LISTED_PARTITIONS: Final = 20
 _MARGIN: Final = 1.25
-_YEAR_2000_MS: Final = 946_684_800_000
 
 _Spec = StreamQuery | StreamJoin
 _Operator = GroupingQuery | ContinuousJoin
@@ -30,7 +29,7 @@ _Operator = GroupingQuery | ContinuousJoin
 
 # -- late records ---------------------------------------------------------------------------------------------------
 def time_warnings(spec: _Spec, operator: _Operator) -> Iterator[str]:
-    """Yield a warning for each cause of late records, and one about the times that ``max_ahead_ms`` has ruled out."""
+    """Yield a warning for each cause of late records."""
     late = operator.late_records
     recreate = _recreate(spec)
     if late.by_pause.first is not None:
@@ -57,14 +56,6 @@ def time_warnings(spec: _Spec, operator: _Operator) -> Iterator[str]:
         yield (
             "late: the reasons given cover only the time since the query last started, "
             f"and so {late.late} of its {operator.counters.late} late records"
-        )
-
-    clocks = operator.clocks
-    if clocks.first_ignored is not None:
-        records = "1 record has" if clocks.ignored_count == 1 else f"{clocks.ignored_count} records have"
-        yield (
-            f"max_ahead_ms: {records} a time in the future, whose window stays open until event time reaches it; the first is "
-            f"{_describe_future(spec, clocks.first_ignored)}"
         )
 
 
@@ -106,22 +97,39 @@ def _with_margin(duration_ms: int) -> int:
 
 
 # -- open windows ---------------------------------------------------------------------------------------------------
+def awaited_writers(upstream: Upstream, operator: ContinuousMachine, may_name: Callable[[Writer], bool]) -> str:
+    """Return which queries and pipelines keep a query's windows open, or an empty string if none does."""
+    if not operator.waits_for_time:
+        return ""
+
+    def describe(writer: Writer) -> str:
+        if isinstance(writer, Pipeline):
+            return f"the pipeline with the group {writer.group!r}" if may_name(writer) else "a pipeline"
+        return f"the query {writer.name!r}" if may_name(writer) else "another query"
+
+    reasons = [f"windows stay open until {describe(writer)} has caught up, or is deleted" for writer in upstream.lagging]
+    if operator.watermark.is_at_limit:
+        joins = map(describe, upstream.outer_joins)
+        reasons += [f"windows stay open until {join}, an outer join, has written their unmatched rows" for join in joins]
+    return "; ".join(dict.fromkeys(reasons))
+
+
 def why_windows_stay_open(spec: _Spec, operator: ContinuousMachine) -> str:
-    """Return what keeps a query's event time from advancing, or an empty string if nothing is known to."""
+    """Return what in a query's input keeps its event time from advancing, or an empty string if nothing is known to."""
     if not isinstance(operator, _Operator) or not operator.waits_for_time:
         return ""
-    if _has_only_ignored_times(operator):
-        return (
-            "windows stay open, because the records' times are further in the future than max_ahead_ms, by default a day; "
-            f"""correct the producers' clocks, or {_recreate(spec)} with "future_times":true and no max_ahead_ms"""
-        )
-    reasons = [_filtered_records(spec, operator), silent_partitions(spec, operator), _slow_partitions(spec, operator)]
+    reasons = [describe(spec, operator) for describe in (_filtered_records, _silent_partitions, _slow_partitions, _future_times)]
     return "; ".join(filter(None, reasons))
 
 
-def _has_only_ignored_times(operator: _Operator) -> bool:
-    # The second test still holds after a restart: there are open windows, yet the watermark has never seen a time.
-    return operator.clocks.has_only_ignored_times or not operator.watermark.newest_by_partition()
+def _future_times(spec: _Spec, operator: _Operator) -> str:
+    if not operator.clocks.waits_for_future:
+        return ""
+    problem = "windows stay open until event time reaches them, because their records' times are in the future"
+    if operator.clocks.furthest is not None:
+        problem += f", as in {_describe_future(spec, operator.clocks.furthest)}"
+    setting = "a higher max_ahead_ms (--max-ahead)" if spec.future_times else '"future_times":true (--future-times)'
+    return f"{problem}; correct the producer's clock or, if such times are meant, {_recreate(spec)} with {setting}"
 
 
 def _filtered_records(spec: _Spec, operator: _Operator) -> str:
@@ -134,12 +142,12 @@ def _filtered_records(spec: _Spec, operator: _Operator) -> str:
     return f"{problem}; {_recreate(spec)} with an idle_ms above 0 (--idle), or {remedy}"
 
 
-def silent_partitions(spec: _Spec, operator: ContinuousMachine) -> str:
-    """Return a message naming the partitions that keep windows open because they get no records, or an empty string if none."""
+def _silent_partitions(spec: _Spec, operator: _Operator) -> str:
     silent = operator.watermark.silent_partitions()
-    if not silent or not operator.waits_for_time:
+    if not silent:
         return ""
-    records = "records" if spec.max_ahead_ms is None else "records within max_ahead_ms"
+    has_wrong_clocks = operator.clocks.furthest is not None or operator.clocks.has_unset_clocks
+    records = "records with plausible times" if has_wrong_clocks else "records"
     waiting = f"windows stay open until {records} arrive in {_describe_inputs(spec, list(silent))}"
     if spec.idle_ms:
         return f"{waiting}, or until idle_ms ({spec.idle_ms:,}) has passed"
@@ -147,51 +155,13 @@ def silent_partitions(spec: _Spec, operator: ContinuousMachine) -> str:
 
 
 def _slow_partitions(spec: _Spec, operator: _Operator) -> str:
-    slow = operator.clocks.slow_partitions()
+    slow = operator.clocks.slow_partitions
     if not slow:
         return ""
-    latest_ms = max(slow.values())
-    problem = (
+    return (
         f"windows stay open, because the records in {_describe_inputs(spec, list(slow))} have times far behind the others, "
-        f"such as {latest_ms}"
+        f"such as {min(slow.values())}; unless they are a backfill, correct the producer's clock or the time unit"
     )
-    remedies = []
-    if latest_ms < _YEAR_2000_MS and (condition := _condition_on_time(spec)):
-        remedies.append(f"with the filter {condition}")
-    if selection := _other_partitions(spec, operator, list(slow)):
-        remedies.append(f"with {selection}, which leaves out all those records")
-    if not remedies:
-        return f"{problem}; correct the producer's clock or the time unit"
-    return f"{problem}; if a clock is wrong, correct it, or {_recreate(spec)} {' or '.join(remedies)}"
-
-
-def _condition_on_time(spec: _Spec) -> str:
-    """Return a filter that drops the times around 1970, if the query can have one and the partition would then become idle."""
-    if isinstance(spec, StreamJoin) or spec.window is None or spec.window.time_field is None or not spec.idle_ms:
-        return ""
-    condition = {"field": spec.window.time_field, "op": "since", "value": "2000-01-01"}
-    if spec.window.time_unit is not None:
-        condition["time_unit"] = spec.window.time_unit
-    return _as_json(condition)
-
-
-def _other_partitions(spec: _Spec, operator: _Operator, excluded: list[SourcePartition]) -> str:
-    """Return the settings that select all input partitions but these, or an empty string if a source would have none left."""
-    settings = []
-    for index, (name, _) in enumerate(named_sources(spec)):
-        numbers = {partition for source, partition in operator.watermark.partitions() if source == index}
-        others = sorted(numbers - {partition for source, partition in excluded if source == index})
-        if not others:
-            return ""
-        if len(others) > _MAX_LISTED_PARTITIONS and len(others) < len(numbers):
-            settings.append(f"all other partitions in {name}.partitions")
-        elif len(others) < len(numbers):
-            settings.append(f'"partitions":{_as_json(others)} in {name}')
-    return " and ".join(settings)
-
-
-def _as_json(value: object) -> str:
-    return json.dumps(value, ensure_ascii=False, separators=(",", ":"))
 
 
 def _describe_inputs(spec: _Spec, inputs: list[SourcePartition]) -> str:
