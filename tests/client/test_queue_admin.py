@@ -46,11 +46,10 @@ def test_update_keeps_the_other_settings(ayder: Client) -> None:
     assert [queue.info()[name] for name in ("order", "max_attempts", "dead_letter")] == ["key", None, None]
 
 
-def test_a_delay_longer_than_retention_is_logged_once(ayder: Client, caplog: pytest.LogCaptureFixture) -> None:
+def test_a_delay_longer_than_retention_is_rejected(ayder: Client) -> None:
     ayder.api("POST", "/broker/topics", b'{"name":"short-retention","retention":{"ttl_ms":60000}}')
-    for _ in range(2):
+    with pytest.raises(Invalid, match="time limit"):
         ayder.topic("short-retention").send("x", delay=3600)
-    assert caplog.text.count("longer than the retention") == 1
 
 
 def test_jobs_are_controlled_by_what_send_and_list_jobs_return(ayder: Client) -> None:

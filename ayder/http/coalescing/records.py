@@ -12,7 +12,7 @@ from ayder.broker.state.topics import Topic
 from ayder.http.coalescing.layout import Layout
 from ayder.http.coalescing.member import ParsedRequest
 from ayder.http.context import Context
-from ayder.http.handlers.produce.delay_warnings import outlasted_ttl_ms
+from ayder.http.handlers.produce.delays import delay_error
 from ayder.http.handlers.produce.options import MAX_TRACESTATE_BYTES, ProduceOptions
 from ayder.model.commands import TopicSchema
 from ayder.model.runs import encode_header_columns, encode_headers
@@ -44,7 +44,7 @@ def add_delay(context: Context, topic: Topic, options: ProduceOptions, requests:
     """Give each record the header of the cohort's delay. Return ``False`` if the ordinary handler might reject it."""
     delay = encode_headers(options.delivery)
     # Whether retention deletes a record before it is due can depend on its partition, which is not chosen yet.
-    if topic.partition_retention or outlasted_ttl_ms(context, topic, 0, delay):
+    if topic.partition_retention or delay_error(context, topic, 0, delay):
         return False
     for request in requests:
         value, key, headers = request.fields

@@ -11,7 +11,7 @@ The base class ``Submission`` (``submission.py``) holds ``_context``, ``_request
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from functools import partial
 from typing import NamedTuple
 
@@ -27,7 +27,7 @@ from ayder.http.context import require_ready
 from ayder.http.execution.awaiting import response_of
 from ayder.http.execution.threads import parse_in_thread
 from ayder.http.handlers.produce.batch_defaults import encode_lines, require_defaults_fit, with_defaults
-from ayder.http.handlers.produce.delay_warnings import check_delay, check_delays
+from ayder.http.handlers.produce.delays import delay_error
 from ayder.http.handlers.produce.ndjson import Lines
 from ayder.http.handlers.produce.options import (
     by_partition,
@@ -39,6 +39,7 @@ from ayder.http.handlers.produce.retry_identity import request_digest
 from ayder.http.handlers.produce.rocket import store_lines, store_records
 from ayder.http.handlers.produce.submission import (
     Submission,
+    check_delay,
     choose_partition,
     metadata_with_warning,
     partition_count,
@@ -47,7 +48,9 @@ from ayder.http.handlers.produce.submission import (
 from ayder.http.messages import Deferred, Response, Work
 from ayder.http.parsing.records import TypedRecord
 from ayder.model.errors import AyderError, ErrorCode
+from ayder.model.records import Record
 from ayder.model.runs import encode_records
+from ayder.model.work_meter import WorkMeter
 
 _MAX_RECORDS_ENCODED_INLINE = 3_000
 
@@ -97,7 +100,7 @@ class LinesSubmission(Submission):
         require_no_epoch(metadata)
 
         partition = self.first_partition(topic)
-        check_delay(context, topic, partition, metadata.headers)
+        check_delay(context, metadata, topic, partition)
         write_ack = LinesAck.start(context, metadata.options.ack, topic.write_mode, partition)
 
         run = encode_lines(topic.topic_id, partition, lines, metadata, self._retry_identity)
@@ -129,6 +132,7 @@ class _EncodedBatch(NamedTuple):
     partition_count: int
     runs: dict[int, bytes]
     """The encoded records, by partition number."""
+    delay_error: AyderError | None
 
 
 @attrs.define(eq=False)
@@ -203,10 +207,31 @@ class TypedSubmission(Submission):
         runs = {partition: encode_records(topic.topic_id, partition, records) for partition, records in groups.items()}
         self._untraced_body()  # fill its cache here, possibly in a thread, so that ``submit`` does not block the event loop
 
-        for partition, records in groups.items():
-            check_delays(self._context, topic, partition, records)
-        self._encoded = _EncodedBatch(topic, count, runs)
+        self._encoded = _EncodedBatch(topic, count, runs, self._delay_error(topic, groups))
         return self._encoded
+
+    def _delay_error(self, topic: Topic | None, groups: Mapping[int, Iterable[Record]]) -> AyderError | None:
+        """Return the error for a record whose delay would not work, given the records by partition."""
+        for partition, records in groups.items():
+            for record in records:
+                if not isinstance(record.headers, bytes):
+                    continue
+                if error := delay_error(self._context, topic, partition, record.headers):
+                    index = next(index for index, line in enumerate(self._records) if line.record is record)
+                    return AyderError(error.code, f"record {index}: {error.message}", **error.details, record=index)
+        return None
+
+    async def check_delays_in_new_topic(self) -> None:
+        def check(_meter: WorkMeter | None = None) -> bool:
+            records = (line.record for line in self._records)
+            if error := self._delay_error(None, {0: records}):  # the partitions of a new topic have the same limits
+                raise error
+            return True  # ``parse_in_thread`` needs a result
+
+        if len(self._records) <= _MAX_RECORDS_ENCODED_INLINE:
+            check()
+        else:
+            await parse_in_thread(check, None)
 
     def submit(self, topic: Topic) -> Deferred | Work:
         context = self._context
@@ -218,6 +243,8 @@ class TypedSubmission(Submission):
             if len(self._records) > _MAX_RECORDS_ENCODED_INLINE:
                 return Work(self.encode_and_respond)
             encoded = self.encode(topic, self.partition_count(topic), self.round_robin_partition(topic))
+        if encoded.delay_error is not None and not self._is_retry(topic):
+            raise encoded.delay_error
         if topic.storage == ROCKET:
             return store_records(context.on_node(), self._request, topic, metadata, encoded.runs, self._untraced_body())
 
@@ -236,6 +263,10 @@ class TypedSubmission(Submission):
             waiters = context.duplicate_keys.for_batch(waiters, runs)
         context.broker.produce_batch(runs, waiters, retry_identity=retry_identity)
         return write_ack
+
+    def _is_retry(self, topic: Topic) -> bool:
+        self._context.on_node()  # a frontend does not know the stored idempotency keys
+        return bool(self._metadata.idempotency_key) and self.stored_digest(topic) is not None
 
     def _untraced_body(self) -> bytes:
         """Return the body by which a retry is recognised: without the records' trace headers, which differ between attempts."""

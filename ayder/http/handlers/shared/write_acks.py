@@ -76,6 +76,15 @@ def ack_options(query: Query) -> AckOptions:
     return AckOptions(level, timeout_ms * _NS_PER_MS, timing, receipt, plain=not has_optional_fields)
 
 
+def with_warning(ack: AckOptions, warning: str) -> AckOptions:
+    """Return ``ack`` with ``warning`` added to the response, unless it is empty."""
+    if not warning:
+        return ack
+    if ack.warning:
+        warning = f"{ack.warning}; {warning}"
+    return attrs.evolve(ack, plain=False, warning=warning)
+
+
 def ack_level(config: Config, ack: AckOptions, write_mode: str | None) -> str:
     """Return a write's ack level. ``write_mode`` is its topic's, or ``None`` for the cluster's."""
     return ack.level or LEVELS[write_mode or config.cluster.write_mode]

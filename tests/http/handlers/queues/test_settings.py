@@ -84,23 +84,16 @@ async def test_a_delay_header_is_understood_or_rejected(clocks):
 
 
 @pytest.mark.slow
-async def test_a_delay_longer_than_retention_is_reported():
+async def test_a_retention_that_is_shorter_than_retries_or_delays_is_reported():
     async with running() as client:
         await client.post("/broker/topics", {"name": "t", "partitions": 1, "retention": {"ttl_ms": 20_000}})
         assert "warning" in await put(client, max_attempts=4, dead_letter="dead")
         assert "warning" not in await patch(client, max_attempts=3)
-        for delay_ms, is_lost in ((10_000, False), (50_000, True)):
-            record = {"value": "x", "headers": {AFTER: str(delay_ms)}}
-            header = {f"ayder-header-{AFTER}".encode(): b"%d" % delay_ms}
-            responses = [
-                await client.post(f"/broker/topics/t/produce?deliver_after_ms={delay_ms}", b"x"),
-                await send(client, {"value": "now"}, record),
-                (await client.call("POST", "/broker/topics/t/produce-ndjson", b"x", headers=header, ok=200)).json(),
-                await client.post("/broker/transaction", {"operations": [{"produce": {"topic": "t", **record}}]}),
-            ]
-            assert ["warning" in one for one in responses] == [is_lost] * 4
-            await receive(client)
-            assert await problems(client) == ["misconfigured"] * is_lost
+        await client.post("/broker/topics/t/produce?deliver_after_ms=15000", b"x")
+        await receive(client)
+        assert await problems(client) == []
+        await client.post("/broker/retention", {"topic": "t", "ttl_ms": 14_000})
+        assert await problems(client) == ["misconfigured"]
         await client.post("/broker/retention", {"topic": "t", "ttl_ms": 0})
         assert await problems(client) == []
 
