@@ -10,18 +10,20 @@ from decimal import Decimal
 from sys import getsizeof
 from typing import Any, Final
 
+from msgspec import Raw
+
 from ayder.streams.values.comparisons import comparable
 
-_SIZED: Final = (str, int, Decimal)
+_SIZED: Final = (str, int, Decimal, bytes)
 """Types whose values have no size limit."""
 _SHORT_VALUE_BYTES: Final = 48
 """The memory that callers already allow for each value in their fixed estimates."""
 
 
 def held_bytes(value: Any) -> int:
-    """Return the extra memory, in bytes, that a long string or number uses compared with a short value."""
+    """Return the extra memory, in bytes, that a long value uses compared with a short value."""
     if not isinstance(value, _SIZED):
-        return 0
+        return len(value) if type(value) is Raw else 0
     return max(getsizeof(value) - _SHORT_VALUE_BYTES, 0)
 
 

@@ -19,7 +19,7 @@ from typing import Any, Final
 import msgspec
 
 from ayder.streams.aggregation.measured_values import number_of
-from ayder.streams.fields.group_keys import group_key
+from ayder.streams.fields.group_keys import scalar_key
 from ayder.streams.values.comparisons import text_key
 
 # Distinct counts. A value's 64-bit hash is split into the index of a register and the bits that determine its rank.
@@ -65,7 +65,7 @@ class DistinctSketch(msgspec.Struct, gc=False):
     """The highest rank that each register has seen (see ``_add_to_registers``), or 0 if it has seen no value."""
 
     def add(self, value: Any, time_ms: int, arrival: int) -> int:
-        stored = value if type(value) in (str, bytes) else group_key(value)
+        stored = value if type(value) in (str, bytes) else scalar_key(value)
         if stored is None or stored != stored:  # NaN differs from itself
             return 0
         return self._take(stored)
@@ -139,7 +139,7 @@ def _canonical(key: Any) -> bytes:
         return b"s" + key.encode("utf-8", "surrogatepass")
     if type(key) is bytes:
         return b"b" + key
-    if type(key) is tuple:  # ``group_key`` wraps a boolean in a tuple, so that ``True`` differs from ``1``
+    if type(key) is tuple:  # ``scalar_key`` wraps a boolean in a tuple, so that ``True`` differs from ``1``
         return b"t" if key[0] else b"f"
     number = Decimal(key)
     if not number or not number.is_finite():

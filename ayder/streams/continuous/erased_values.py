@@ -22,6 +22,7 @@ from ayder.model.erasure import Erasure, digest_of
 from ayder.schemas.decoding import Decode, JsonCodec
 from ayder.schemas.errors import Undecodable
 from ayder.streams.aggregation.json_rows import encode, stored_text_of, text_of
+from ayder.streams.continuous.group_state import key_values_of
 from ayder.streams.fields.expressions import MISSING, getter
 
 _KEY_FIELD: Final = re.compile(rb"((?:[^|\\]|\\.)*)(?:\||$)")  # one field of a row's key: "|" separates fields, "\" escapes
@@ -43,11 +44,23 @@ class ErasedKeys:
         """Return whether a field's value equals an erased key, either as written or in the normalised form that row keys use."""
         if value is None:
             return False
-        spellings = {text_of(value), stored_text_of(value)}  # such as "7.0" and "7"; the oldest rules use the first
+        spellings = {text_of(value), stored_text_of(value)}  # such as "7.0" and "7"
         return any(self.matches(text.encode()) for text in spellings)
 
     def matches_any(self, values: Iterable[Any]) -> bool:
-        return any(map(self.matches_value, values))
+        """Return whether one of these key fields equals an erased key, or is an array or object that contains one."""
+        unchecked = list(values)
+        while unchecked:
+            value = unchecked.pop()
+            if isinstance(value, msgspec.Raw):
+                unchecked.append(msgspec.json.Decoder(float_hook=Decimal).decode(value))
+            elif isinstance(value, list):
+                unchecked += value
+            elif isinstance(value, dict):
+                unchecked += [*value, *value.values()]
+            elif self.matches_value(value):
+                return True
+        return False
 
 
 # -- table rows -----------------------------------------------------------------------------------------------------
@@ -126,7 +139,7 @@ def clean_group(entry: Any, ops: Sequence[str], erased: ErasedKeys) -> Any:
     ``ops`` names the query's aggregate functions, such as ``["sum", "distinct"]``. The group has an accumulator for each.
     """
     key_values, start_ms, end_ms, last_ms, count, accumulators, *rest = entry  # ``rest`` only links to further entries
-    if erased.matches_any(key_values):
+    if erased.matches_any(key_values_of(entry)):
         return None
     cleaned = [clean_accumulator(op, state, erased) for op, state in zip(ops, accumulators, strict=True)]
     return (key_values, start_ms, end_ms, last_ms, count, tuple(cleaned), *rest)

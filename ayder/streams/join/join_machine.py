@@ -181,7 +181,7 @@ class JoinMachine:
                 self.stopped_by = NEEDS_BLOCKS
                 yield  # ``JoinScan`` loads the blocks before it resumes this
                 first_ms, last_ms = cache.covered
-            # With ``include_without_key``, an outer join also returns records without a key, as unmatched.
+            # An outer join also returns records without a key, as unmatched.
             partners = () if key is None else partners_of(key, time_ms)
             if partners or is_outer:
                 self._finished_records = index

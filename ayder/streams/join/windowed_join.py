@@ -28,7 +28,7 @@ from msgspec import Struct
 
 from ayder.streams.aggregation.measured_values import held_bytes
 from ayder.streams.fields.expressions import getter
-from ayder.streams.fields.group_keys import clear_incrementally, group_key, large_table
+from ayder.streams.fields.group_keys import clear_incrementally, large_table, scalar_key
 
 LEFT: Final = 0
 RIGHT: Final = 1
@@ -61,10 +61,10 @@ def join_key(paths: Sequence[str]) -> Callable[[Any], JoinKey | None]:
     getters = [getter(path) for path in paths]
     if len(getters) == 1:
         get = getters[0]
-        return lambda record: group_key(get(record))
+        return lambda record: scalar_key(get(record))
 
     def composite(record: Any) -> JoinKey | None:
-        key = tuple([group_key(get(record)) for get in getters])
+        key = tuple([scalar_key(get(record)) for get in getters])
         return None if None in key else key
 
     return composite

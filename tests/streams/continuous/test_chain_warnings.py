@@ -8,7 +8,7 @@ from ayder.streams.continuous.spec import read_stream
 from ayder.streams.continuous.time_warnings import why_windows_stay_open
 from tests.streams.latest_tables import TOMBSTONE, record, send
 from tests.streams.operator_world import CODEC, WINDOWS, batch
-from tests.streams.stream_requests import COUNT, produce, put, records, until_read
+from tests.streams.stream_requests import COUNT, produce, put, put_stored, records, until_read
 from tests.support.in_process import running
 
 GROUPS = {"aggregate": {"group_by": ["k"]}}
@@ -22,34 +22,44 @@ ERRORS = COUNT | {"filter": {"field": "error", "op": "exists"}, "idle_ms": 0}
 @pytest.mark.sampled
 @pytest.mark.parametrize("order", [list, reversed])
 @pytest.mark.parametrize(
-    ("chain", "counts_twice"),
+    ("chain", "outcome"),
     [
-        ([GROUPS, SUM], True),
-        ([GROUPS, GROUPS], True),
-        ([SUM, DAILY], True),
-        ([GROUPS | {"window": {"type": "all", "time_field": "at"}}, SUM], True),
-        ([DAILY | {"into": {"changes": True}}, SUM], True),
-        ([GROUPS, COPY, COPY, SUM], True),
-        ([DAILY, SUM], False),
-        ([COPY, SUM], False),
-        ([GROUPS, MAXIMUM], False),
-        ([GROUPS, COPY], False),
-        ([GROUPS, DAILY | MAXIMUM, SUM], False),
+        ([GROUPS, SUM], "refused"),
+        ([GROUPS, GROUPS], "warned"),
+        ([SUM, DAILY], "warned"),
+        ([GROUPS | {"window": {"type": "all", "time_field": "at"}}, SUM], "refused"),
+        ([DAILY | {"into": {"changes": True}}, SUM], "refused"),
+        ([GROUPS, COPY, COPY, SUM], "refused"),
+        ([DAILY, SUM], None),
+        ([COPY, SUM], None),
+        ([GROUPS, MAXIMUM], None),
+        ([GROUPS, COPY], None),
+        ([GROUPS, DAILY | MAXIMUM, SUM], None),
     ],
 )
-async def test_the_query_that_completes_a_sum_of_running_totals_gets_a_warning(chain, counts_twice, order):
-    warned = []
+async def test_the_query_that_completes_a_sum_of_running_totals_is_refused(chain, outcome, order):
+    outcomes = []
     async with running() as client:
         for number in range(len(chain)):
             await client.post("/broker/topics", {"name": f"t{number}", "partitions": 1})
         for number, part in order(list(enumerate(chain))):
             body = part | {"source": {"topic": f"t{number}"}, "into": {"topic": f"t{number + 1}", **part.get("into", {})}}
             for query in ("?dry_run=1", ""):
-                warned.append("running totals" in str(await put(client, f"s{number}", body, query=query)))
-        one_off = await client.post("/broker/query", chain[-1] | {"source": {"topic": f"t{len(chain) - 1}"}})
-    assert warned[-2:] == [counts_twice] * 2
-    assert not any(warned[:-2])
-    assert ("running totals" in str(one_off)) == counts_twice
+                reply = await client.call("PUT", f"/streams/s{number}{query}", body)
+                outcomes.append({200: "warned", 400: "refused"}[reply.status] if b"running totals" in reply.body else None)
+        assert len((await client.get("/streams"))["streams"]) == len(chain) - (outcome == "refused")
+    assert outcomes[-2:] == [outcome] * 2
+    assert not any(outcomes[:-2])
+
+
+async def test_an_existing_or_one_off_sum_of_running_totals_gets_a_warning():
+    total = SUM | {"source": {"topic": "totals", "partitions": "all"}}
+    async with running() as client:
+        await produce(client, "t", {"k": 1})
+        await put(client, "groups", GROUPS | {"source": {"topic": "t"}, "into": {"topic": "totals"}})
+        await put_stored(client, "sum", total | {"into": {"kv": "sum"}, "rules": 8})
+        assert "running totals" in str((await put(client, "sum", total | {"into": {"kv": "sum"}}))["warnings"])
+        assert "running totals" in str((await client.post("/broker/query", total))["warnings"])
 
 
 def test_running_totals_are_followed_once_around_a_loop():

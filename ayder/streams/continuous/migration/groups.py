@@ -13,7 +13,7 @@ from typing import Final, NamedTuple
 from ayder.kv.state_machine import KvStateMachine
 from ayder.streams.aggregation.grouping import Group, Grouping
 from ayder.streams.continuous.group_rows import GroupRows
-from ayder.streams.continuous.group_state import FIRST_SPILL, GroupState
+from ayder.streams.continuous.group_state import FIRST_SPILL, GroupState, key_values_of
 from ayder.streams.continuous.spec import StreamJoin, StreamQuery, table_of
 from ayder.streams.continuous.spilling_accumulators import spilling_accumulator_factory
 from ayder.streams.continuous.state_codec import unpack
@@ -41,7 +41,9 @@ def merged_groups(store: KvStateMachine, incarnation: int, spec: StreamQuery | S
     for page in operator_state(store, incarnation):
         for number, packed in page:
             if number < FIRST_SPILL:
-                values, start_ms, end_ms, _last_ms, count, *_ = unpack(packed)
+                entry = unpack(packed)
+                values = key_values_of(entry)
+                _, start_ms, end_ms, _last_ms, count, *_ = entry
                 is_open = count > 0  # otherwise it is the end of a closed session
                 if is_open and any(type(value) is str and normal_time(value) for value in values):
                     by_key[key_of_values(values)].append(_Stored(start_ms or 0, end_ms or 0, number))
