@@ -72,6 +72,23 @@ export async function aFailurePausesOnlyItsPartition() {
   }
 }
 
+export async function manyPausedPartitionsFitInTheRequestLine() {
+  const count = 300;
+  await create(topic, count);
+  await client.publishBatch(topic, range(count).map((partition) => ({ value: String(partition), partition })));
+  const { calls, handle } = failing(Object.fromEntries(range(count).map((partition) => [partition, errors(1)])));
+  const lengths = [];
+  const via = await throughProxy((url, pass) => {
+    if (new Set(calls).size === count && url.includes("paused=")) lengths.push(`GET ${url} HTTP/1.1`.length);
+    return pass();
+  });
+  const topics = [topic, ...range(20).map((number) => `${"unused".repeat(15)}${number}*`)].join(",");
+  const consumer = new Running({ via, topics, handle, backoffMs: [NEVER_MS] });
+  await until(() => lengths.length > 0);
+  await consumer.stop();
+  assert.ok(lengths[0] > 3900 && lengths[0] <= 4096, `the request line has ${lengths[0]} bytes`);
+}
+
 export async function theReasonForAFailureIncludesTheErrorsThatItWraps() {
   await create();
   await fill(["X", "a"]);

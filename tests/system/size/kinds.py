@@ -760,6 +760,30 @@ class KvNamespaces(Kind):
         await self.api.wait_for("ayder_kv_keys", lambda keys: keys <= before - self.count, seconds=30 + self.count / 50)
 
 
+class AdministrativeKeys(Kind):
+    """The idempotency keys of administrative requests, each with its response."""
+
+    in_ci, in_soak = 500, 16_000
+
+    async def seek(self, number):
+        body = json.dumps({"topic": "other", "to": "earliest"}).encode()
+        return json.loads(await self.api.send("POST", "/broker/groups/g/reset", body, {b"idempotency-key": b"%d" % number}))
+
+    async def fill(self):
+        await self.api.for_each(self.count, self.seek)
+
+    async def check(self):
+        assert (await self.seek(0))["duplicate"]
+
+    @fixed
+    async def retry(self):
+        assert (await self.seek(self.count - 1))["duplicate"]
+
+    @fixed
+    async def new_key(self):
+        assert "duplicate" not in await self.seek(self.count)
+
+
 class Schedules(Kind):
     in_ci, in_soak = 500, 9990
     exceptions: ClassVar = {"erasure_elsewhere": COUNTS}  # it searches the schedules for the erased keys, in slices
@@ -902,6 +926,6 @@ KINDS = (
     *(PackedRecords, RecentRecords, Topics, Groups, FullWindows, Erasures),
     *(GroupMembers, UnsharedConsumers, Resets),
     *(LeasedJobs, DelayedJobs, WaitingWorkflows, DeadLetters),
-    *(KvKeys, KvNamespaces, Schedules),
+    *(KvKeys, KvNamespaces, AdministrativeKeys, Schedules),
     *(QueryGroups, ListGroups, DistinctValues, JoinRecords, FutureWindows, TableRows, FilteredRows),
 )

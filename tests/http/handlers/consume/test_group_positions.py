@@ -87,7 +87,6 @@ async def test_a_next_offset_of_0_fixes_the_start_of_a_group(storage):
         ("/broker/groups/g/reset", {"topic": "t", "to": "latest"}, []),
         ("/broker/groups/g/reset", {"topic": "t", "to": "tail:1"}, ["1"]),
         ("/broker/groups/g/reset", {"topic": "t", "to": "time:2099-01-01T00:00:00Z"}, []),
-        ("/broker/queue/t/g/purge", {}, []),
     ],
 )
 async def test_the_records_after_an_end_cursor_are_spared(path, fields, kept):
@@ -101,59 +100,14 @@ async def test_the_records_after_an_end_cursor_are_spared(path, fields, kept):
         assert await values(client, TOPIC) == [*kept, "later"]
 
 
-@pytest.mark.parametrize("order", ["none", "key", "partition"])
-async def test_a_purge_leaves_later_jobs_finished_or_leased(order):
-    queue = "/broker/queue/t/g"
-    receive = f"{queue}/receive?limit=9&worker=w&lease_ms=3600000"
+async def test_a_purge_rejects_an_end_cursor():
     async with running() as client:
-        await client.produce("t", b"leased", b"delayed")
-        await client.call("PUT", queue, {"order": order}, ok=200)
+        await client.produce("t", b"0")
+        await client.call("PUT", "/broker/queue/t/g", {}, ok=200)
         cursor = (await client.get(TOPIC))["next_cursor"]
-        await client.produce("t", b"running", b"finished")
-        _, delayed, leased, finished = [job["receipt"] for job in (await client.post(receive, {}))["messages"]]
-        if order != "partition":
-            await client.post(f"{queue}/nack", {"receipts": [delayed], "delay_ms": 3_600_000})
-            await client.post(f"{queue}/ack", {"receipts": [finished]})
-
-        purged = await client.post(f"{queue}/purge", {"end_cursor": cursor})
-        assert (await client.post(receive, {}))["messages"] == []
-        assert purged["purged"] == 2
-        await client.post(f"{queue}/ack", {"receipts": [leased, finished]})
-        assert await values(client, TOPIC) == []
-
-
-@pytest.mark.parametrize("order", ["none", "key", "partition"])
-@pytest.mark.parametrize("has_lease", [False, True])
-async def test_a_purge_leaves_later_unread_jobs_cancelled_or_due(order, has_lease):
-    queue = "/broker/queue/t/g"
-    receive = f"{queue}/receive?worker=w&lease_ms=3600000"
-    async with running() as client:
-        await client.produce("t", b"old", b"old and cancelled", b"old")
-        await client.call("PUT", queue, {"order": order}, ok=200)
-        if has_lease:
-            await client.post(f"{receive}&limit=1", {})
-        cursor = (await client.get(TOPIC))["next_cursor"]
-        await client.produce("t", b"cancelled")
-        await client.post("/broker/topics/t/produce?partition=0&deliver_after_ms=3600000", b"due")
-        await client.post(f"{queue}/cancel", {"jobs": [{"partition": 0, "offset": offset} for offset in (1, 3)]})
-        await client.post(f"{queue}/run-now", {"jobs": [{"partition": 0, "offset": 4}]})
-
-        purged = await client.post(f"{queue}/purge", {"end_cursor": cursor})
-        received = await client.post(f"{receive}&limit=9", {})
-        assert [job["value"] for job in received["messages"]] == ["due"]
-        assert purged["purged"] == 2
-
-
-async def test_a_purge_covers_every_row_group(monkeypatch):
-    monkeypatch.setattr("ayder.broker.state.in_flight.ROW_GROUP_RECORDS", 2)
-    async with running() as client:
-        await client.produce("t", *[b"old"] * 5)
-        cursor = (await client.get(TOPIC))["next_cursor"]
-        await client.produce("t", b"later")
-        for _ in range(6):
-            await client.post("/broker/queue/t/g/receive?limit=1&lease_ms=3600000", {})
-        assert (await client.post("/broker/queue/t/g/purge", {"end_cursor": cursor}))["purged"] == 5
-        assert await values(client, TOPIC) == ["later"]
+        refusal = await client.post("/broker/queue/t/g/purge", {"end_cursor": cursor}, ok=400)
+        assert "unknown field" in refusal["message"]  # a client of 0.14.0 then sends the purge without it
+        assert await values(client, TOPIC) == ["0"]
 
 
 async def test_a_topic_id_keeps_a_deletion_from_a_later_topic():

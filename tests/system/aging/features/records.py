@@ -271,8 +271,10 @@ class Records(Feature):
     async def seek_group(self):
         end = await self.api("GET", f"/broker/topics/{TOPIC}/records", **{"from": "latest"})
         body = {"topic": TOPIC, "to": "tail:2", "end_cursor": end["next_cursor"]}
-        for _ in range(2):  # as after a lost response
-            reset = await self.api("POST", "/broker/groups/auditor/reset", body)
+        key = f"seek-{next(self.app.numbers)}"
+        seek = partial(self.client.api, "POST", "/broker/groups/auditor/reset", body, idempotency_key=key, repeatable=True)
+        reset = (await seek()).json()
+        assert (await seek()).json() == reset | {"duplicate": True}  # as after a lost response
         positions = [max(partition.start, partition.end - 2) for partition in self.log.partitions]
         assert [one["next_offset"] for one in reset["partitions"]] == positions, reset
         lag = sum(min(2, len(partition.records)) for partition in self.log.partitions)

@@ -1,0 +1,33 @@
+"""A read lists as many paused partitions as fit in its request line."""
+
+from urllib.parse import urlsplit
+
+import pytest
+
+from ayder.client import Forbidden
+from ayder.client.reading import Options
+from ayder.client.records import Record
+from ayder.client.several_topics import SeveralTopicsReader
+from ayder.config.settings import HttpConfig
+from tests.client.fake_cluster import FakeCluster, answer, parameters
+
+
+@pytest.mark.parametrize("assignment_length", [10, 1000])
+@pytest.mark.parametrize("patterns", [0, 20])
+@pytest.mark.parametrize("topic", ["t", "orders", "long" * 30])
+def test_the_list_fills_the_rest_of_the_line(topic, patterns, assignment_length):
+    cluster = FakeCluster(a=answer(403))
+    topics = ",".join([topic, *(f"{'unused' * 15}{number}*" for number in range(patterns))])
+    reader = SeveralTopicsReader(
+        cluster.policy(), topics, Record, Options(None, follow=False, limit=None, partitions=None, group="g")
+    )
+    reader.assign("a" * assignment_length, "member")
+    reader.leave_out((topic, number) for number in range(1024))
+    with pytest.raises(Forbidden):
+        cluster.run(reader.next_page())
+
+    (request,) = cluster.asked
+    url = urlsplit(request.url)
+    assert 3800 < len(f"GET {url.path}?{url.query}&forward=1 HTTP/1.1") <= HttpConfig().max_request_line_bytes
+    listed = parameters(request)["paused"].split(",")
+    assert listed == [f"{topic}/{number}" for number in range(len(listed))]
