@@ -1,10 +1,12 @@
 """Scenarios in which a member of an in-process cluster catches up. The tests run them small, and the benchmark large."""
 
+import base64
 import random
 import shutil
 
 import trio
 
+from ayder.node.offline.verify import verify
 from tests.support.slow_links import slow_links
 from tests.support.three_nodes import hand_over, name_of, three_nodes
 from tests.support.waiting import until
@@ -49,6 +51,24 @@ async def until_ready(cluster, name, seconds=600):
     committed, node = cluster.leader.node.broker.applied_index, cluster.clients[name].node
     await until(lambda: not node.starting_reasons, lambda: node.starting_reasons, seconds)
     assert node.broker.applied_index >= committed
+
+
+def flip_a_bit(directory, value):
+    (path,) = [path for path in directory.glob("seg-*.log") if value[:40] in path.read_bytes()]
+    at = path.read_bytes().index(value[:40])
+    with path.open("r+b") as file:
+        file.seek(at)
+        file.write(bytes([value[0] ^ 1]))
+
+
+async def assert_converges(cluster, name, values):
+    await until_ready(cluster, name)
+    for client in cluster.clients.values():
+        page = await client.get("/broker/topics/t/0/records?offset=0&limit=100&encoding=b64&consistency=local")
+        assert [base64.b64decode(message["value_b64"]) for message in page["messages"]] == values
+    for other in list(cluster.clients):
+        await cluster.stop(other)
+        assert verify(str(cluster.disks / other)).damages == []
 
 
 async def bytes_after_an_absence(directory, kept, missed, size=50_000, **settings):

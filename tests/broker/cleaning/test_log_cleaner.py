@@ -121,6 +121,7 @@ async def readable_records(client: Client) -> dict[tuple[str, int], list[tuple[i
 def state_of(client: Client) -> StateImage:
     """Return topics, partitions, windows and groups, omitting values that depend on the newest log entry."""
     image = decode_image(client.node.broker.state.capture())
+    image.sections.pop("term_ends", None)
     return msgspec.structs.replace(image, applied_index=0, applied_term=0, state_hash=b"", log_time_ms=0)
 
 

@@ -1,14 +1,21 @@
 """A member that catches up is sent each byte once, is ready only when it has caught up, and never copies damage."""
 
-import base64
-
 import pytest
 import trio
 
-from ayder.node.offline.verify import verify
 from ayder.storage.snapshots.install import IncomingSet
 from ayder.storage.snapshots.snapshot_set import SnapshotSets
-from tests.support.catching_up import SETTINGS, bytes_after_an_absence, bytes_on_a_slow_link, fill, pack, until_ready, wipe
+from tests.support.catching_up import (
+    SETTINGS,
+    assert_converges,
+    bytes_after_an_absence,
+    bytes_on_a_slow_link,
+    fill,
+    flip_a_bit,
+    pack,
+    until_ready,
+    wipe,
+)
 from tests.support.slow_links import slow_links
 from tests.support.soak import in_soak
 from tests.support.three_nodes import name_of, three_nodes
@@ -74,24 +81,6 @@ async def test_a_distant_follower_stays_ready_under_constant_writes_until_its_li
 
 
 # -- damage -------------------------------------------------------------------------------------------------------------------
-def flip_a_bit(directory, value):
-    (path,) = [path for path in directory.glob("seg-*.log") if value[:40] in path.read_bytes()]
-    at = path.read_bytes().index(value[:40])
-    with path.open("r+b") as file:
-        file.seek(at)
-        file.write(bytes([value[0] ^ 1]))
-
-
-async def assert_converges(cluster, name, values):
-    await until_ready(cluster, name)
-    for client in cluster.clients.values():
-        page = await client.get("/broker/topics/t/0/records?offset=0&limit=100&encoding=b64&consistency=local")
-        assert [base64.b64decode(message["value_b64"]) for message in page["messages"]] == values
-    for other in list(cluster.clients):
-        await cluster.stop(other)
-        assert verify(str(cluster.disks / other)).damages == []
-
-
 @pytest.mark.parametrize("log", [in_soak("packed"), "packed and verified earlier", "plain"])
 async def test_a_leader_repairs_its_damage_before_it_fills_a_new_disk(virtual_time, tmp_path, log):
     async with three_nodes(tmp_path, **SETTINGS, storage__pack=log != "plain") as cluster:

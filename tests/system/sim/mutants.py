@@ -19,11 +19,14 @@ from ayder.raft.consensus import Consensus, ReadReady, Ready, Role
 from ayder.raft.leader import Leader
 from ayder.raft.membership import Membership, MembershipHistory
 from ayder.raft.messages import AppendEntries, AppendReply, Barrier, Heartbeat, Outbound, RequestVote, VoteReply
+from ayder.raft.node_state import NodeState
 from ayder.raft.progress import Progress
 from ayder.raft.raft_log import RaftLog
 from ayder.raft.repair import Repair
 from ayder.raft.restore_agreement import LogEnd
+from tests.raft.confirmations import check_confirmations
 from tests.raft.transcripts import TESTDATA, run_file
+from tests.raft.withdrawal import check_catching_up, check_withdrawal
 from tests.system.sim.applier import Applying
 from tests.system.sim.component_mutants import PART_MUTANTS, unchained
 from tests.system.sim.corpus import Script, run_script
@@ -35,8 +38,8 @@ from tests.system.sim.retention_mutants import RETENTION_MUTANTS
 from tests.system.sim.world import Failure
 
 __all__ = [
-    "MUTANTS", "Mutant", "applied", "cut_segment", "joint_commit", "kill", "mixed_set", "rotten_export", "splice",
-    "stories_that_notice", "unchained",
+    "MUTANTS", "Mutant", "applied", "check_catching_up", "check_withdrawal", "confirmations", "cut_segment", "joint_commit",
+    "kill", "mixed_set", "rotten_export", "splice", "stories_that_notice", "unchained",
 ]  # fmt: skip
 
 _OUTDATED_PATCH = (TypeError, AttributeError, NameError)
@@ -465,6 +468,30 @@ def joint_commit() -> None:
     assert joint.committed_index({"a": 5, "b": 5, "c": 5, "d": 2, "e": 1}) == 2
 
 
+def confirmations() -> None:
+    """Check that a follower that waits for a snapshot commits exactly the entries that it shares with the leader."""
+    for seed in range(10):
+        check_confirmations(seed)
+
+
+def _confirm_whatever_the_follower_has(self: Leader, peer: str, index: int, term: int) -> None:
+    self.outbox.append(Outbound(peer, AppendEntries(self.term, self.node_id, index, term, (), self._log.commit_index)))
+
+
+def _vote_despite_a_missing_membership(self: Consensus, candidate: RequestVote) -> bool:
+    return self.log.is_up_to_date(candidate.last_index, candidate.last_term)
+
+
+def _step_down_once(self: Consensus, membership_index: int) -> None:
+    self._follow(None)
+
+
+def _stay_withdrawn(self: Consensus) -> None:
+    missing_index = self._missing_membership_index
+    NodeState._apply_membership(self)
+    self._missing_membership_index = missing_index
+
+
 MUTANTS: tuple[Mutant, ...] = (
     Mutant("vote without log check", ((RaftLog, "is_up_to_date", lambda self, index, term: True),), seeds=1, story="figure_7"),
     Mutant(
@@ -555,6 +582,20 @@ MUTANTS: tuple[Mutant, ...] = (
     ),
     Mutant("a leader stops before its successor is near", ((Leader, "transfer", _refuses_at_once),), story="transfer_behind"),
     Mutant("hand-over takes the lead without an election", ((Consensus, "step", _stale_timeout_now),), seeds=1, story="transfer"),
+    Mutant("compacted entries are not confirmed", ((Leader, "_confirm_committed", lambda *_: None),), directed="confirmations"),
+    Mutant(
+        "uncommitted entries are confirmed",
+        ((Leader, "_confirm_committed", _confirm_whatever_the_follower_has),),
+        directed="confirmations",
+    ),
+    Mutant("an outdated leader stays", ((Consensus, "withdraw", lambda *_: None),), directed="check_withdrawal"),
+    Mutant("an outdated leader is elected again", ((Consensus, "withdraw", _step_down_once),), directed="check_withdrawal"),
+    Mutant(
+        "an outdated node votes for another",
+        ((Consensus, "_may_vote_for", _vote_despite_a_missing_membership),),
+        directed="check_withdrawal",
+    ),
+    Mutant("a node stays outdated", ((Consensus, "_apply_membership", _stay_withdrawn),), directed="check_catching_up"),
     *PART_MUTANTS,
     *KEY_MUTANTS,
     *RETENTION_MUTANTS,
