@@ -5,7 +5,7 @@ acknowledged, and ``from=latest`` starts after every acknowledged write.
 
 In a *check*, the follower requests the leader's ``/ready`` with the header ``Ayder-Read-Index``. The leader confirms with a
 majority that it still leads, and returns its applied index in the same header. The follower waits until it has applied that
-index. A leader that runs an older release returns no such header, so the check fails.
+index.
 
 Invariants: one check runs at a time. A caller gets the result of a check that began after its call, and shares it with all others
 that arrived while the previous one was running.
