@@ -42,7 +42,7 @@ must 'not a whole backup' "$(cat "$work/said")"
 [ ! -e "$work/half" ]
 
 echo "5. restore it and start a second node"
-must 'restored into' "$($AYDER restore "$work/ayder.tar" --data "$work/data" --new-cluster | tail -1)"
+must 'restored into' "$($AYDER restore "$work/ayder.tar" --data "$work/data" | tail -1)"
 $AYDER serve --bind 127.0.0.1:0 --data "$work/data" > "$work/out" 2> "$work/log" &
 node=$!
 tries=600

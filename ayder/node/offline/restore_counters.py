@@ -1,4 +1,4 @@
-"""Makes KV versions and lease numbers jump in a restore with ``--new-cluster``. Everything here blocks.
+"""Makes KV versions and lease numbers jump when a standalone node or a new cluster is restored. Everything here blocks.
 
 Running clients hold versions and receipts that the old cluster issued after the restored point, so the new cluster must not
 issue the same numbers (guarantee K-2). Both counters follow from the log, and no command raises them. They are therefore
@@ -11,7 +11,8 @@ raised in the saved state, and the log before that state is made impossible to r
 4. The restore entry's segment is compacted. Entries are read only after the last compacted segment, so a member with an empty
    disk gets a snapshot, from a leader of any release.
 
-The result depends only on the source, so members that restore it separately agree (ADR 0024).
+For the members of a cluster, the result depends only on the source, so that they agree although they restore it separately
+(ADR 0024). For a standalone node it also depends on the time, so that two restores of one source issue different numbers.
 """
 
 from __future__ import annotations
@@ -48,7 +49,8 @@ MAX_RAISED_VERSION: Final = 1 << 52
 MAX_RAISED_LEASE: Final = 1 << (LEASE_BITS - 1)
 """Half of the range that a receipt can hold."""
 
-_MICROSECONDS_PER_LEASE: Final = 32
+_MICROSECONDS_PER_LEASE: Final = MAX_RAISED_VERSION // MAX_RAISED_LEASE
+"""Scales the clock to the smaller range of lease numbers."""
 _READ_BYTES: Final = 4 << 20
 _AFTER_ALL_ENTRIES: Final = 1 << 62
 
@@ -76,22 +78,33 @@ def raise_counters(config: Config, log: LogStore, truncated: TruncatedLog | None
     segment_id = _append_restore_entry(log, state)
     _apply_and_seal(log, state)
 
-    keys_mark, has_raised_versions = _replace_exports(config, log, truncated)
-    has_raised_leases = state.queues.last_lease + LEASE_JUMP <= MAX_RAISED_LEASE
-    if has_raised_leases:
-        state.queues.last_lease = max(state.queues.last_lease + LEASE_JUMP, _clock_floor(config) // _MICROSECONDS_PER_LEASE)
+    now_us = 0 if members.is_member(config) else time.time_ns() // 1000
+    keys_mark, has_raised_versions = _replace_exports(config, log, truncated, now_us)
+    last_lease = raised(state.queues.last_lease, LEASE_JUMP, MAX_RAISED_LEASE, now_us // _MICROSECONDS_PER_LEASE)
+    has_raised_leases = last_lease > state.queues.last_lease
+    state.queues.last_lease = last_lease
     _replace_checkpoints(directory, state, keys_mark)
     log_starts = {partition.uid: partition.log_start_offset for _, partition in state.catalogue.partitions()}
     log.rewrite_segment(segment_id, log_starts)
 
     if has_raised_versions and has_raised_leases:
-        return [f"KV versions jump by {VERSION_JUMP:,} and lease numbers by {LEASE_JUMP:,}, past those that running clients hold"]
+        return ["KV versions and lease numbers jump past those that running clients hold"]
     return ["warning: KV versions or lease numbers are too high to jump again, so they may be reused; restart all clients"]
 
 
-def _clock_floor(config: Config) -> int:
-    """Return the time in microseconds, so that two restores of one source differ. Members must agree, so for them it is 0."""
-    return 0 if members.is_member(config) else min(time.time_ns() // 1000, MAX_RAISED_VERSION)
+def raised(counter: int, jump: int, limit: int, clock: int) -> int:
+    """Return a counter's value after a restore: at least ``jump`` higher, or unchanged if that would exceed ``limit``.
+
+    ``clock`` is the time in a unit that passes faster than the counter grows, or 0. If the counter can be set to it, each restore
+    starts above all that earlier ones have issued. But a recent restore may have left the counter less than ``jump`` behind the
+    clock, and the clock may be wrong. The time is then added to the jump, so that two restores still start far apart.
+    """
+    least = counter + jump
+    if least > limit:
+        return counter
+    if least <= clock <= limit:
+        return clock
+    return min(least + clock % jump, limit)
 
 
 # -- the log ----------------------------------------------------------------------------------------------------------
@@ -143,7 +156,7 @@ def _entries(log: LogStore, after: LogIndex, last: LogIndex) -> Iterator[LogEntr
 
 
 # -- the saved state --------------------------------------------------------------------------------------------------
-def _replace_exports(config: Config, log: LogStore, truncated: TruncatedLog | None) -> tuple[int, bool]:
+def _replace_exports(config: Config, log: LogStore, truncated: TruncatedLog | None, now_us: int) -> tuple[int, bool]:
     """Write the only export, at the end of the log. Return its fingerprint, and whether the versions could jump."""
     data_dir = config.storage.data_dir
     exports = KvExports(f"{data_dir}/{CHECKPOINTS}")
@@ -156,15 +169,13 @@ def _replace_exports(config: Config, log: LogStore, truncated: TruncatedLog | No
 
         keys = replay(_newest_export(exports), source.last_index)
         revision = max(keys.stats.revision, source.revision)
-        can_jump = revision + VERSION_JUMP <= MAX_RAISED_VERSION
-        if can_jump:
-            revision = max(revision + VERSION_JUMP, _clock_floor(config))
-        keys = _with_revision(keys, revision)
+        new_revision = raised(revision, VERSION_JUMP, MAX_RAISED_VERSION, now_us)
+        keys = _with_revision(keys, new_revision)
         if truncated is not None:
             keys = replay(keys, log.last_index)
         exports.write(keys.view())
     exports.remove_before(log.last_index)
-    return keys.mark, can_jump
+    return keys.mark, new_revision > revision
 
 
 def _newest_export(exports: KvExports) -> KvCopy:

@@ -72,7 +72,7 @@ def grant(client: Client, *, anonymous: tuple[str, ...] = (), **tokens: tuple[st
 
 
 async def prepare(client: Client) -> None:
-    await client.call("DELETE", "/broker/groups/g", ok=200)
+    await client.call("DELETE", "/broker/groups/g?force=1", ok=200)
     await client.produce("t", b"{}")
     await client.post("/broker/commit", COMMIT)
     await client.call("PUT", "/streams/s", STREAM, ok=200)

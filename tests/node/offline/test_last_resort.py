@@ -19,7 +19,7 @@ from ayder.node.offline.verify import verify
 from tests.support.archiving import archived, archiving, command
 from tests.support.backups import download
 from tests.support.in_process import started
-from tests.support.lives import SETTINGS, delete, kv_contents, node_on_disk, put, remove_lmdb
+from tests.support.lives import SETTINGS, AtLeast, delete, kv_contents, node_on_disk, put, remove_lmdb
 from tests.support.lost_files import BLOCK, HARMS, age, zero_block
 from tests.support.packed_logs import cover
 from tests.support.soak import in_soak
@@ -327,4 +327,4 @@ async def test_a_key_that_is_saved_after_a_gap_gets_a_version_that_was_never_giv
     recover(tmp_path / "a", tmp_path / "b")
     async with node_on_disk(tmp_path / "b") as client:
         versions = {key: version for key, _, version in kv_contents(client).listed}
-    assert versions == {b"kept": kept.version, b"price": newest.version + VERSION_JUMP + 1}
+    assert versions == {b"kept": kept.version, b"price": AtLeast(newest.version + VERSION_JUMP + 1)}

@@ -1,6 +1,8 @@
-"""After a restore with ``--new-cluster``, no KV version or lease number is reused, however a node arrives at its state."""
+"""After a restore, no KV version or lease number is reused, however a node arrives at its state."""
 
+import random
 import shutil
+from types import SimpleNamespace
 
 import pytest
 
@@ -8,20 +10,21 @@ from ayder.config.loading import load_config
 from ayder.model.errors import CorruptLog
 from ayder.node.offline import restore_counters
 from ayder.node.offline.point_in_time import restore_from_archive
-from ayder.node.offline.restore import RUNNING_CLIENTS_WARNING, restore
+from ayder.node.offline.restore import restore
 from ayder.node.offline.restore_counters import LEASE_JUMP, VERSION_JUMP
 from ayder.node.offline.verify import verify
 from tests.node.backup_settings import SMALL, TOML
 from tests.support.archiving import archived, archiving
 from tests.support.backups import download
 from tests.support.in_process_cluster import Cluster, peer_ports
-from tests.support.lives import kv_contents, node_on_disk, put, remove_lmdb, write_randomly
+from tests.support.lives import AtLeast, kv_contents, node_on_disk, put, remove_lmdb, write_randomly
 from tests.support.three_nodes import NAMES, QUICK_TIMERS, name_of, three_nodes
 from tests.support.waiting import until
 
 pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("virtual_time")]
 
 SOURCES = ["backup", "directory", "archive"]
+NOW_S = 1_800_000_000
 QUEUE = "/broker/queue/jobs/workers"
 
 
@@ -104,9 +107,10 @@ async def test_what_was_given_out_after_the_restored_point_is_rejected(tmp_path,
         lost_ticket = await new_ticket(client)
         cursor = (await client.get("/broker/topics/jobs/records"))["next_cursor"]
 
-    restore_into(tmp_path / "new", source)
+    restore_into(tmp_path / "new", source, new_cluster=kind == "directory")  # a backup or an archive needs no option
     async with node_on_disk(tmp_path / "new") as client:
-        assert counters(client) == (revision + 1_000_000_000_000, last_lease + 100_000_000_000)
+        assert counters(client) == (AtLeast(revision + 1_000_000_000_000), AtLeast(last_lease + 100_000_000_000))
+        new_revision, _ = counters(client)
         await put(client, b"price", b"new")
         await lease(client)
         await client.call("PUT", f"/kv/ns/price?cas={lost_version}", b"stale", ok=409)
@@ -117,7 +121,7 @@ async def test_what_was_given_out_after_the_restored_point_is_rejected(tmp_path,
         for since in (revision, lost_version):
             watch = await client.get(f"/kv/ns?watch=1&since={since}", ok=None)
             assert watch["error"] == "revision_compacted"
-        watch = await client.get(f"/kv/ns?watch=1&since={revision + VERSION_JUMP}")
+        watch = await client.get(f"/kv/ns?watch=1&since={new_revision}")
         assert [change["key"] for change in watch["changes"]] == ["price"]
 
 
@@ -141,21 +145,53 @@ async def test_what_was_given_out_before_the_restored_point_means_the_same(tmp_p
         await client.call("POST", f"{QUEUE}/ack", {"receipts": [held["receipt"]]}, ok=200)
 
 
-@pytest.mark.parametrize("kind", ["backup", "archive"])
-async def test_without_new_cluster_nothing_jumps_and_the_report_warns(tmp_path, kind):
+def set_clock(monkeypatch, unix_s):
+    monkeypatch.setattr(restore_counters, "time", SimpleNamespace(time_ns=lambda: unix_s * 10**9))
+
+
+async def counters_in(directory):
+    async with node_on_disk(directory) as client:
+        return counters(client)
+
+
+@pytest.mark.parametrize("kind", SOURCES)
+async def test_a_second_restore_of_a_source_starts_above_the_first(tmp_path, monkeypatch, kind):
     source = await saved(tmp_path, kind)
-    assert RUNNING_CLIENTS_WARNING not in restore_into(tmp_path / "new", source)
-    assert RUNNING_CLIENTS_WARNING in restore_into(tmp_path / "same", source, new_cluster=False)
-    async with node_on_disk(tmp_path / "same") as client:
-        assert counters(client) == (2, 1)
+    for name, unix_s in (("first", NOW_S), ("second", NOW_S + 60)):
+        set_clock(monkeypatch, unix_s)
+        restore_into(tmp_path / name, source)
+    revision, last_lease = await counters_in(tmp_path / "first")
+    assert await counters_in(tmp_path / "second") == (AtLeast(revision + 10**7), AtLeast(last_lease + 10**6))
 
 
-async def test_restoring_a_restored_directory_jumps_again(tmp_path):
+async def test_a_restored_directory_jumps_again_and_differently_each_time(tmp_path, monkeypatch):
+    set_clock(monkeypatch, NOW_S)
     restore_into(tmp_path / "once", await saved(tmp_path, "backup"))
-    restore_into(tmp_path / "twice", tmp_path / "once")
-    async with node_on_disk(tmp_path / "twice") as client:
-        assert counters(client) == (2 + 2 * VERSION_JUMP, 1 + 2 * LEASE_JUMP)
+    for name, unix_s in (("twice", NOW_S + 60), ("again", NOW_S + 120)):
+        set_clock(monkeypatch, unix_s)
+        restore_into(tmp_path / name, tmp_path / "once")
+    revision, last_lease = await counters_in(tmp_path / "once")
+    assert await counters_in(tmp_path / "twice") == (AtLeast(revision + VERSION_JUMP), AtLeast(last_lease + LEASE_JUMP))
+    revision, last_lease = await counters_in(tmp_path / "twice")
+    assert await counters_in(tmp_path / "again") == (AtLeast(revision + 10**7), AtLeast(last_lease + 10**6))
+    async with node_on_disk(tmp_path / "again") as client:
         assert len((await client.get("/broker/topics/jobs/0/records"))["messages"]) == 1
+
+
+@pytest.mark.parametrize("clock_s", [NOW_S, 1000, 10**10], ids=["right", "1970", "2286"])
+def test_no_two_of_many_restores_issue_the_same_version(clock_s):
+    """Each restores a random earlier state, and then issues up to 1,000 versions a second until the next."""
+    draw = random.Random(clock_s)
+    issued = [range(1, 5000)]
+    for _ in range(200):
+        source = draw.choice(draw.choice(issued))
+        start = restore_counters.raised(source, VERSION_JUMP, restore_counters.MAX_RAISED_VERSION, clock_s * 10**6)
+        assert start >= source + VERSION_JUMP
+        elapsed_s = draw.randrange(1, 10 ** draw.randint(1, 5))
+        clock_s += elapsed_s
+        new = range(start + 1, start + 2 + draw.randrange(1000 * min(elapsed_s, 100)))
+        assert not any(new.start < old.stop and old.start < new.stop for old in issued)
+        issued.append(new)
 
 
 async def test_counters_that_are_near_their_limits_stay_and_the_report_warns(tmp_path, monkeypatch):
@@ -218,10 +254,11 @@ async def test_a_rebuilt_kv_store_agrees(tmp_path, kind):
     async with node_on_disk(tmp_path / "new") as client:
         await use(client)
         before = kv_contents(client)
+        counted = counters(client)
     remove_lmdb(tmp_path / "new")
     async with node_on_disk(tmp_path / "new") as client:
         assert kv_contents(client) == before
-        assert counters(client) == (4 + VERSION_JUMP, 2 + LEASE_JUMP)
+        assert counters(client) == counted
 
 
 @pytest.mark.parametrize("lost", ["*.kvx", "*.ckp"])

@@ -18,7 +18,7 @@ from tests.node.backup_settings import SMALL, TOML
 from tests.storage.released_fixtures import RELEASES, check, days_of_the_fixtures, expected_of  # noqa: F401
 from tests.storage.write_fixture import FIXTURES
 from tests.support.backups import everything, populate, restored
-from tests.support.lives import fill_and_trim, kv_contents, node_on_disk, put, sealed
+from tests.support.lives import AtLeast, fill_and_trim, kv_contents, node_on_disk, put, sealed
 from tests.support.ports import free_ports
 from tests.support.three_nodes import NAMES, name_of, three_nodes
 from tests.support.waiting import until
@@ -129,7 +129,7 @@ async def test_a_directory_without_a_checkpoint_is_restored_once_its_node_has_st
 async def test_a_directory_of_an_earlier_release_is_restored(tmp_path, release):
     async with node_on_disk(restored(FIXTURES / release / "data", tmp_path / "new", new_cluster=True)) as client:
         expected = expected_of(release)
-        expected["revision"] += VERSION_JUMP
+        expected["revision"] = AtLeast(expected["revision"] + VERSION_JUMP)
         await check(client, expected, later=True)
 
 

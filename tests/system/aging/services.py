@@ -1,4 +1,4 @@
-"""A consumer, a worker, watchers and lock holders that keep running while their cluster is restored with ``--new-cluster``.
+"""A consumer, a worker, watchers and lock holders that keep running while their cluster is restored.
 
 They work in three phases: ``kept`` before the restored point, ``lost`` after it, and ``new`` on the restored cluster. The last
 phase repeats the requests of the second, so it would get the same offsets, versions and lease numbers if nothing prevented that.

@@ -36,7 +36,10 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
         "--skip-damaged", action="store_true", help="save whatever is readable in damaged data, and list what is lost"
     )
     parser.add_argument(
-        "--new-cluster", action="store_true", help="use the restored data to start a new cluster of the configured nodes"
+        "--new-cluster",
+        action="store_true",
+        help="use the restored data to start a new cluster of the configured nodes; implied for a standalone node's backup or "
+        "archive",
     )
 
 

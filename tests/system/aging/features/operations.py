@@ -216,7 +216,7 @@ class Restores(Feature):
     async def restore(self, save, *, as_new_cluster):
         """``save`` puts a source in a directory, and returns the function that restores it. It may leave the nodes stopped."""
         nodes = self.app.nodes
-        as_new_cluster |= nodes.is_cluster  # only a standalone node can be restored as itself
+        as_new_cluster |= nodes.is_cluster  # for a standalone node, the option must make no difference
         self.note("  as a new cluster:", as_new_cluster)
         await nodes.start_all()
         await self.app.check()  # lets the continuous queries and webhooks finish
@@ -224,16 +224,13 @@ class Restores(Feature):
 
         directory = nodes.directory / "source"
         directory.mkdir()
-        if as_new_cluster:
-            async with running_services(self.app) as services:
-                restore_into = await save(directory)
-                await nodes.start_all()
-                await services.work_in_vain()
-                await self.replace_nodes(partial(restore_into, new_cluster=True))
-            for feature in self.app.features:
-                await feature.cluster_replaced()
-        else:
-            await self.replace_nodes(partial(await save(directory), new_cluster=False))
+        async with running_services(self.app) as services:
+            restore_into = await save(directory)
+            await nodes.start_all()
+            await services.work_in_vain()
+            await self.replace_nodes(partial(restore_into, new_cluster=as_new_cluster))
+        for feature in self.app.features:
+            await feature.cluster_replaced()
         shutil.rmtree(directory)
 
         await self.app.check()
