@@ -1,7 +1,7 @@
 """A fleet of devices with wrong clocks and irregular uploads, and a simulated leader that runs a continuous query over it.
 
-Twelve devices report twice a second. Windows and ``idle_ms`` are 2 s, and the allowed lateness is 1 s. A *good* reading has the
-time at which it was really measured. Times in a scenario are relative to ``START_MS``.
+Twelve devices report twice a second. Windows are 2 s long. A *good* reading has the time at which it was really measured.
+Times in a scenario are relative to ``START_MS``.
 """
 
 import json
@@ -12,7 +12,7 @@ from typing import NamedTuple
 
 from ayder.streams.continuous.join import ContinuousJoin
 from ayder.streams.continuous.plan import build_query
-from ayder.streams.continuous.spec import read_stream, sources_of
+from ayder.streams.continuous.spec import lateness_of, read_stream
 from ayder.streams.continuous.state_codec import pack, unpack
 from ayder.streams.continuous.stream_warnings import stream_warnings
 from ayder.streams.continuous.time_warnings import why_windows_stay_open
@@ -69,10 +69,10 @@ def old_upload(devices, first):
     return [Reading(8000, device, first + step) for step in range(0, 20_000, TICK) for device in devices]
 
 
-def yesterday(chance, wrong_by, sent=lambda device, tick: tick - tick % 1000):
+def yesterday(chance, wrong_by, sent=lambda device, tick: tick - tick % 1000, odd_device=ODD_DEVICE, wrong_at=1000):
     """Yield a day-old recording that is uploaded in parts, in which one part of the odd device has wrong times."""
     for reading in fleet(chance, sent=sent):
-        is_wrong = reading.device == ODD_DEVICE and reading.sent == 1000
+        is_wrong = reading.device == odd_device and reading.sent == wrong_at
         yield Reading(reading.sent, reading.device, reading.at - 24 * HOUR + wrong_by * is_wrong, not is_wrong)
 
 
@@ -86,6 +86,17 @@ def at_1970(chance, since):
     yield from (Reading(tick, ODD_DEVICE, tick - START_MS, is_good=False) for tick in range(RUN, 4 * RUN, TICK))
 
 
+def any_clocks(chance):
+    """Yield bursts and pauses of a few devices, whose every time may be wrong in any way."""
+    errors = [0, 0, -800, -3000, -7000, -HOUR, 1, 700, 30_000, 23 * HOUR, 25 * HOUR, -START_MS]
+    errors = chance.sample(errors, chance.randint(2, 6))
+    sent = 0
+    while sent < 4 * RUN:
+        for error in chance.choices(errors, k=chance.randint(1, 4)):
+            yield Reading(sent, chance.randrange(DEVICES), sent + error, is_good=not error)
+        sent += chance.choice([1, 250, 1000, 4999, 5000])
+
+
 SCENARIOS = {
     "healthy": (4, fleet),
     "quiet night": (4, lambda c: fleet(c, sent=night)),
@@ -95,6 +106,7 @@ SCENARIOS = {
     "an hour fast": (1, lambda c: fleet(c, lambda tick: HOUR)),
     "10 s fast": (1, lambda c: fleet(c, lambda tick: 10_000)),
     "2 s fast": (1, lambda c: fleet(c, lambda tick: 2000)),
+    "10 s fast, alone in a partition": (2, lambda c: fleet(c, lambda tick: 10_000)),
     "a minute slow": (1, lambda c: fleet(c, lambda tick: -60_000)),
     "seconds for ms": (1, lambda c: fleet(c, lambda tick: START_MS // 1000 - START_MS - tick)),
     "1970, alone in a partition": (2, lambda c: at_1970(c, since=0)),
@@ -110,12 +122,14 @@ SCENARIOS = {
     "replay, all in the past": (4, lambda c: burst(-YEAR)),
     "year fast inside an older upload": (1, lambda c: yesterday(c, YEAR)),
     "10 s ahead inside an older upload": (1, lambda c: yesterday(c, 24 * HOUR + 10_000)),
+    "10 s ahead at the start of an older upload": (1, lambda c: yesterday(c, 24 * HOUR + 10_000, odd_device=0, wrong_at=0)),
     "upload that stalls, with a wrong clock": (1, lambda c: yesterday(c, 24 * HOUR + 5000, stalling)),
     "test, all in the future": (4, lambda c: burst(YEAR)),
     "test, a minute from now on": (1, lambda c: burst(0)),
     "test, flushed by a future time": (1, lambda c: [*(r for r in fleet(c) if r.sent < 3000), Reading(3000, 0, HOUR, False)]),
 }
 """The number of partitions, and a function from a random generator to the readings."""
+RANDOM_SCENARIOS = {"any clocks, 1 partition": (1, any_clocks), "any clocks, 2 partitions": (2, any_clocks)}
 
 WINDOWS = {
     "tumbling": {"type": "tumbling", "size_ms": SIZE},
@@ -126,20 +140,26 @@ WINDOWS = {
 KINDS = [*WINDOWS, "join"]
 
 
-def definition(kind):
-    """Return a query whose rows say which readings they have. The join matches each reading with its copy in a second topic."""
-    common = {"idle_ms": 2000, "into": {"topic": "out"} | ({"changes": True} if kind == "running" else {})}
+def definition(kind, *, is_strict=False):
+    """Return a query whose rows say which readings they have. The join matches each reading with its copy in a second topic.
+
+    It has the default settings, unless it ``is_strict``: it then has an idle timeout of 2 s and a lateness of 1 s.
+    """
+    lateness = {"allowed_lateness_ms": 1000} if is_strict else {}
+    common = {"into": {"topic": "out"} | ({"changes": True} if kind == "running" else {})}
+    if is_strict:
+        common["idle_ms"] = 2000
     if kind == "join":
         return common | {
             "left": {"topic": "readings"},
             "right": {"topic": "receipts"},
             "on": {"left_key": "id", "right_key": "id"},
-            "window": {"size_ms": 1000, "left_time_field": "at", "right_time_field": "at", "allowed_lateness_ms": 1000},
+            "window": {"size_ms": 1000, "left_time_field": "at", "right_time_field": "at"} | lateness,
             "emit": {"left_fields": ["id"]},
         }
     return common | {
         "source": {"topic": "readings"},
-        "window": WINDOWS[kind] | {"time_field": "at", "allowed_lateness_ms": 1000},
+        "window": WINDOWS[kind] | {"time_field": "at"} | lateness,
         "aggregate": {"group_by": ["device"], "measures": [{"op": "list", "field": "id", "as": "ids"}]},
     }
 
@@ -157,7 +177,7 @@ class Stored(NamedTuple):
 class Scenario:
     def __init__(self, name, kind, seed, *, only_good=False):
         self.kind = kind
-        self.partitions, generate = SCENARIOS[name]
+        self.partitions, generate = (SCENARIOS | RANDOM_SCENARIOS)[name]
         self.readings = list(generate(random.Random(seed)))
         places = []
         for number, reading in enumerate(self.readings):
@@ -172,6 +192,8 @@ class Scenario:
             fields = {"id": number, "device": reading.device, "at": START_MS + reading.at}
             self.log.append(Stored(written_ms, source, partition, offsets[source, partition], fields))
             offsets[source, partition] += 1
+        self.inputs = [(source, number) for source in range(1 + (kind == "join")) for number in range(self.partitions)]
+        self.last_sent = max(reading.sent for reading in self.readings)
 
     def places_of(self, number):
         """Return where a complete result has a reading: its number, with the end of each window unless that depends on others."""
@@ -191,12 +213,8 @@ class Leader:
     def __init__(self, scenario, body):
         self.scenario = scenario
         self.spec = read_stream(body)
-        self.inputs = [
-            (index, number)
-            for index, source in enumerate(sources_of(self.spec))
-            for number in (range(scenario.partitions) if source.partitions == "all" else source.partitions)
-        ]
-        self.log = [record for record in scenario.log if (record.source, record.partition) in self.inputs]
+        self.inputs = scenario.inputs
+        self.log = scenario.log
         self.position = 0
         self.rows = []
         self.late = []
@@ -213,37 +231,42 @@ class Leader:
         if self.metadata:
             self.operator.resume(unpack(self.metadata))
 
-    def run(self, *, created=0, crashes=None):
-        """Run from the time ``created`` until all rows are due. ``crashes`` is a random generator that loses some steps."""
-        until = max(created, RUN) + DRAIN + self.spec.idle_ms + self.spec.window.allowed_lateness_ms
+    def run(self, *, created=0, until=None, chance=None):
+        """Run from the time ``created`` until the time ``until``, by default until all rows are due.
+
+        ``chance`` is a random generator that chooses the sizes of rounds and batches, and changes the leader now and then.
+        """
+        until = until or max(created, RUN) + DRAIN + self.spec.idle_ms + lateness_of(self.spec)
         now = created
         while now <= until:
-            is_lost = crashes is not None and now < RUN and crashes.random() < 0.15
-            is_caught_up = self._round(START_MS + now, is_lost=is_lost)
-            if is_caught_up:
+            if self._round(START_MS + now, chance if now <= max(created, min(self.scenario.last_sent, until - DRAIN)) else None):
                 now += ROUND
         return self
 
-    def _round(self, now_ms, *, is_lost):
+    def _round(self, now_ms, chance):
+        """Return whether the query has caught up."""
         operator = self.operator
         operator.stopped_by = None
         operator.watermark.track(self.inputs)
         due = [record for record in self.log[self.position :] if record.written_ms <= now_ms]
+        wanted = due if chance is None else due[: chance.choice([1, 3, 20, 200])]
         consumed = 0
-        for (source, partition), group in groupby(due, key=lambda record: (record.source, record.partition)):
+        while consumed < len(wanted) and not operator.stopped_by:
+            end = None if chance is None else consumed + chance.randint(1, 9)
+            (source, partition), group = next(groupby(wanted[consumed:end], key=lambda record: (record.source, record.partition)))
             consumed += operator.feed(_batch(source, partition, list(group)))
-            if operator.stopped_by:
-                break
 
         read = {(record.source, record.partition) for record in due[:consumed]}
         unread = {(record.source, record.partition) for record in due[consumed:]}
         operator.advance_clock(now_ms, [PartitionRead(*key, key in read, at_end=key not in unread) for key in self.inputs])
         if consumed or operator.has_effects:
             effects = operator.take()
-            if is_lost:
+            is_lost = chance is not None and chance.random() < 0.1
+            if not is_lost:
+                self._commit(effects, consumed)
+            if is_lost or (chance is not None and chance.random() < 0.2):
                 self.restart()
                 return False
-            self._commit(effects, consumed)
         return not unread and not operator.has_effects
 
     def _commit(self, effects, consumed):

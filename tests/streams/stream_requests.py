@@ -19,7 +19,7 @@ from tests.support.waiting import until
 COUNT: dict[str, Any] = {
     "source": {"topic": "clicks", "partition": 0},
     "aggregate": {"group_by": ["user"]},
-    "window": {"type": "tumbling", "size_ms": 100, "time_field": "at"},
+    "window": {"type": "tumbling", "size_ms": 100, "time_field": "at", "allowed_lateness_ms": 0},
     "into": {"topic": "counts", "kv": "counts"},
 }
 

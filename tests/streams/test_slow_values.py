@@ -76,7 +76,7 @@ def test_a_large_value_in_many_windows_makes_small_steps(monkeypatch):
     """Scaled down by 100: values of 200 KiB in 100 windows use 20 MB of state."""
     monkeypatch.setattr(grouping_query, "MEMORY_BYTES", grouping_query.MEMORY_BYTES // 100)
     monkeypatch.setattr(grouping_query, "_MAX_STEP_GROUP_BYTES", grouping_query._MAX_STEP_GROUP_BYTES // 100)
-    window = {"type": "hopping", "size_ms": 100, "slide_ms": 1, "time_field": "t"}
+    window = {"type": "hopping", "size_ms": 100, "slide_ms": 1, "time_field": "t", "allowed_lateness_ms": 0}
     aggregate = {"measures": [{"op": "last", "field": "v"}]}
     spec = read_stream({"source": {"topic": "t"}, "into": {"topic": "out"}, "window": window, "aggregate": aggregate})
     machine = grouping_query.GroupingQuery(spec, JsonCodec(Decode()))

@@ -273,7 +273,7 @@ def test_validation_errors_have_paths(body: Any, path: str) -> None:
 def test_windows_that_close_together_are_emitted_over_several_steps(ended: int) -> None:
     body = {
         "source": {"topic": "t", "partition": 0},
-        "window": {"type": "session", "gap_ms": 10, "time_field": "at"},
+        "window": {"type": "session", "gap_ms": 10, "time_field": "at", "allowed_lateness_ms": 0},
         "aggregate": {"group_by": ["k"], "measures": [{"op": "count", "as": "n"}]},
         "into": {"topic": "out"},
     }

@@ -55,7 +55,8 @@ def test_the_join_buffer_matches_a_list(keys):
 
 def test_a_closed_session_is_found_behind_many_extended_ones_in_several_steps(monkeypatch):
     monkeypatch.setattr(grouping, "_KEYS_EXAMINED_AT_ONCE", 10)
-    query = build_query(read_stream(COUNT | {"window": {"type": "session", "gap_ms": 100, "time_field": "at"}}), CODEC)
+    window = {"type": "session", "gap_ms": 100, "time_field": "at", "allowed_lateness_ms": 0}
+    query = build_query(read_stream(COUNT | {"window": window}), CODEC)
     feed(query, [{"user": n, "at": 0} for n in range(101)])
     feed(query, [{"user": n, "at": 90} for n in range(100)])
     query.feed(batch([{"user": 0, "at": 150}]))

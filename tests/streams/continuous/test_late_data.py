@@ -1,4 +1,4 @@
-"""``max_ahead_ms``, ``into.late``, the status and the metrics on a node, and the recovery of a query after a future time."""
+"""``into.late``, and what the status and the metrics say about late records, on a node."""
 
 import pytest
 
@@ -50,10 +50,9 @@ async def test_a_copy_has_the_key_headers_timestamp_and_position_of_its_record()
 
 
 @pytest.mark.parametrize("definition", [PLAIN, KEEPS_LATE], ids=["plain", "keeps late"])
-@pytest.mark.parametrize("newest_ms", [250, FUTURE_MS])
-async def test_the_advice_to_recreate_a_query_with_a_late_topic_asks_for_a_new_one(definition, newest_ms):
+async def test_the_advice_to_recreate_a_query_with_a_late_topic_asks_for_a_new_one(definition):
     async with running(**ONE_PARTITION) as client:
-        await produce(client, "clicks", *clicks(50, newest_ms, 60))
+        await produce(client, "clicks", *clicks(50, 250, 60))
         await put(client, "q", definition)
         [warning] = (await until_read(client, "q"))["warnings"]
         assert ("choose a new late topic" in warning) == (definition is KEEPS_LATE)
@@ -139,14 +138,14 @@ async def test_the_lag_metric_names_a_paused_query_until_it_is_deleted():
 async def test_the_status_says_when_only_future_times_arrive_also_after_a_restart():
     async with running(**ONE_PARTITION) as client:
         await produce(client, "clicks", *clicks(FUTURE_MS, FUTURE_MS + 1000))
-        await put(client, "q", PLAIN | {"max_ahead_ms": 60_000})
+        await put(client, "q", PLAIN)
         status = await until_read(client, "q")
         assert status["watermark_ms"] is None
-        assert "further in the future than max_ahead_ms" in status["waits_for"]
+        assert "the record at offset 1 of partition 0" in status["waits_for"]
         assert len(await table(client, "counts")) == 2
         async with suspended(client):
             pass
-        await until_read(client, "q", lambda status: "further in the future" in (status["waits_for"] or ""))
+        await until_read(client, "q", lambda status: "times are in the future" in (status["waits_for"] or ""))
 
 
 async def test_erasure_covers_the_late_topic(tmp_path):
@@ -181,6 +180,7 @@ async def test_a_late_topic_cannot_close_a_loop():
         ("into.late", {"source": {"topic": "clicks"}, "into": {"topic": "out", "late": "late"}}),
         ("max_ahead_ms", PLAIN | {"window": {"type": "all", "time_field": "at"}, "max_ahead_ms": 0}),
         ("max_ahead_ms", PLAIN | {"max_ahead_ms": -1}),
+        ("future_times", {"source": {"topic": "clicks"}, "into": {"topic": "out"}, "future_times": True}),
         ("rocket", PLAIN | {"into": {"topic": "out", "late": "fast"}}),
     ],
 )
@@ -202,48 +202,22 @@ async def test_a_query_fails_if_its_late_topic_is_deleted():
         assert status["reason"] == "the topic for late records was deleted"
 
 
-@pytest.mark.parametrize(
-    ("offset", "rows"),
-    [
-        (0, [(0, 1), (100, 3), (200, 1)]),  # the oldest record: every row is written again
-        (1, [(100, 3), (200, 1)]),  # the first record of the window that was open
-        (2, [(100, 2), (200, 1)]),  # a later start leaves that window too low
-    ],
-)
-async def test_recovery_after_a_future_time(offset, rows):
-    async with running(**ONE_PARTITION) as client:
-        await produce(client, "clicks", *clicks(10, 110, 120, FUTURE_MS, 130, 210, 310))
-        await put(client, "q", PLAIN)
-        status = await until_read(client, "q")
-        assert "the record at offset 3 of partition 0" in status["warnings"][0]
-        assert '"max_ahead_ms":60000' in status["warnings"][0]
-        before = [(0, 1), (100, 2)]
-        assert counts_by_window(await records(client, "counts")) == before
-
-        await client.call("DELETE", "/streams/q", ok=200)
-        await put(client, "q", PLAIN | {"max_ahead_ms": 60_000, "source": COUNT["source"] | {"offset": offset}})
-        assert (await until_read(client, "q"))["late"] == 0
-        assert counts_by_window(await records(client, "counts")) == before + rows
-        replaced = dict(before) | dict(rows) | {300: 1, FUTURE_MS: 1}
-        assert dict(counts_by_window((await table(client, "counts")).values())) == replaced
-
-
-@pytest.mark.parametrize(("in_seconds", "advises_unit"), [(1, False), (5, False), (10, True)])
+@pytest.mark.parametrize(("dates", "advises_unit"), [(1, False), (5, False), (10, True)])
 @pytest.mark.parametrize("body", [PLAIN, JOIN | {"left": COUNT["source"], "right": COUNT["source"]}])
-async def test_seconds_are_advised_only_if_most_times_have_them(body, in_seconds, advises_unit):
+async def test_a_unit_is_advised_only_if_most_times_need_it(body, dates, advises_unit):
     async with running(**ONE_PARTITION) as client:
-        times = [1_700_000_000] * in_seconds + [1_700_000_000_000] * (10 - in_seconds)
+        times = [20260301] * dates + [1_700_000_000_000] * (10 - dates)
         await produce(client, "clicks", *[{"user": "ann", "k": 1, "at": at} for at in times])
         warning = (await put(client, "q", body, query="?dry_run=1"))["warnings"][0]
-        assert f"{in_seconds} times are in early 1970" in warning
-        assert ('time_unit":"s"' in warning) == advises_unit
+        assert f"{dates} times are in early 1970" in warning
+        assert ('time_unit":"ymd"' in warning) == advises_unit
 
 
 @pytest.mark.slow
 async def test_each_late_record_is_copied_once_through_leader_changes(tmp_path):
     async with three_nodes(tmp_path, **ONE_PARTITION) as cluster:
         await produce(cluster.leader, "clicks", *clicks(10_000))
-        await put(cluster.leader, "q", KEEPS_LATE | {"max_ahead_ms": 0})
+        await put(cluster.leader, "q", KEEPS_LATE)
         for turn in range(4):
             await produce(cluster.leader, "clicks", *clicks(FUTURE_MS, 10_000, *range(600 * turn, 600 * (turn + 1))))
             await change_leader(cluster, crash=turn % 2 == 0)

@@ -95,42 +95,42 @@ async def test_comparing_a_number_with_a_string_warns(field: str, op: str, value
         assert expected in reply["warnings"][0] if expected else "warnings" not in reply
 
 
-async def test_times_in_seconds_warn_unless_the_unit_is_set() -> None:
+async def test_dates_as_numbers_warn_unless_the_unit_is_set() -> None:
     async with running() as client:
         for body in ({}, {"aggregate": {"measures": [SUM]}}):
-            reply = await answer(client, b'{"amount":1,"at":1777593600}', window=WINDOW, **body)
-            assert '"time_unit":"s"' in reply["warnings"][0]
-        reply = await answer(client, window={**WINDOW, "time_unit": "s"})
+            reply = await answer(client, b'{"amount":1,"at":20260501}', window=WINDOW, **body)
+            assert '"time_unit":"ymd"' in reply["warnings"][0]
+        reply = await answer(client, window={**WINDOW, "time_unit": "ymd"})
         assert reply["aggregates"][0]["window"]["start_ms"] == 1_777_593_600_000
         assert "warnings" not in reply
-        late = await answer(client, b'{"at":"soon"}', window={**WINDOW, "time_unit": "s"})
+        late = await answer(client, b'{"at":"soon"}', window={**WINDOW, "time_unit": "ymd"})
         assert late["stats"]["without_time"] == 1 and "'at' is the string \"soon\"" in late["warnings"][0]
 
 
-async def test_a_dry_run_warns_of_seconds() -> None:
+async def test_a_dry_run_warns_of_dates_as_numbers() -> None:
     async with running() as client:
-        await client.produce("t", b'{"at":1777593600}')
+        await client.produce("t", b'{"at":20260501}')
         body = {"source": SOURCE, "window": WINDOW, "into": {"topic": "out"}}
         reply = (await client.call("PUT", "/streams/s?dry_run=1", body, ok=200)).json()
-        assert '"time_unit":"s"' in reply["warnings"][0]
+        assert '"time_unit":"ymd"' in reply["warnings"][0]
         sides = {"left": SOURCE, "right": SOURCE, "on": {"left_key": "at", "right_key": "at"}, "into": {"topic": "out"}}
-        body = {**sides, "window": {"left_time_field": "at", "right_time_field": "at", "right_time_unit": "s"}}
+        body = {**sides, "window": {"left_time_field": "at", "right_time_field": "at", "right_time_unit": "ymd"}}
         reply = (await client.call("PUT", "/streams/s?dry_run=1", body, ok=200)).json()
-        assert ['"left_time_unit":"s"' in one for one in reply["warnings"]] == [True, False], "it also explains the lack of pairs"
+        assert ['"left_time_unit":"ymd"' in one for one in reply["warnings"]] == [True, False], "it also explains the lack of pairs"
 
 
 async def test_a_join_warns_about_both_sides() -> None:
     body = {"left": SOURCE, "right": SOURCE, "on": {"left_keys": ["k", "l"], "right_keys": ["k", "k"]}, "explain": True}
     async with running() as client:
         await client.produce(
-            "t", b'{"k":1,"l":1,"at":1777593600}', b'{"k":1,"at":1777593600}', b'{"k":1,"l":2,"at":"x"}', b"text"
+            "t", b'{"k":1,"l":1,"at":20260501}', b'{"k":1,"at":20260501}', b'{"k":1,"l":2,"at":"x"}', b"text"
         )
-        window = {"left_time_field": "at", "right_time_field": "at", "right_time_unit": "s"}
+        window = {"left_time_field": "at", "right_time_field": "at", "right_time_unit": "ymd"}
         reply = await client.post("/broker/join", {**body, "window": window})
         warnings = " ".join(reply["warnings"])
         for part in (
             "on.left_key: no join key in 1 record, first at offset 1 of partition 0: 'l' is missing",
-            '"left_time_unit":"s"',
+            '"left_time_unit":"ymd"',
         ):
             assert part in warnings
         assert '"right_time_unit"' not in warnings and "on.right_key" not in warnings

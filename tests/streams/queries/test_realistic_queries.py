@@ -117,7 +117,7 @@ async def test_filtering_by_time() -> None:
         await load(client, [{"n": 0, "s": 1772361000}], "seconds")
         source, condition = {"topic": "seconds", "partition": 0}, {"field": "s", "op": "since", "value": "2026-03-01"}
         body = await client.post("/broker/query", {"source": source, "filter": condition})
-        assert body["stats"]["matched"] == 0 and '"time_unit":"s"' in body["warnings"][0]
+        assert body["stats"]["matched"] == 1 and "warnings" not in body
         body = await client.post("/broker/query", {"source": source, "filter": condition | {"time_unit": "s"}})
         assert body["stats"]["matched"] == 1 and "warnings" not in body
         for value, matched in ((1772361000, 1), (1772361001, 0)):

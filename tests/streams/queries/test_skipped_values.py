@@ -64,12 +64,13 @@ def test_a_numeric_measure_warns_of_null_and_absent_values_only_if_there_are_no_
         ([46082], None, True),
         ([46082.5, "46083", 46084, 0], None, True),
         ([46082], "ms", False),
-        ([1_772_323_200], None, True),
+        ([20260301], None, True),
+        ([1_772_323_200], None, False),
         ([1_772_323_200], "ms", False),
         (range(0, 60_000, 5000), None, False),
     ],
 )
-def test_serial_dates_and_seconds_get_the_warning_about_1970(operator, times, unit, warns):
+def test_dates_as_numbers_get_the_warning_about_1970(operator, times, unit, warns):
     body = {"window": {"type": "day", "time_field": "at", "time_unit": unit}}
     assert ("early 1970" in warnings_of(operator, body, [{"at": at} for at in times])) == warns
 
