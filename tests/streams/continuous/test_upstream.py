@@ -50,10 +50,7 @@ async def run_pipeline(client, offset):
         {"commit": {"topic": "t", "group": "copier", "partition": 0, "offset": offset}},
     ]
     body = {"operations": operations, "pipeline": {"records": 1, "dead_letters": 0}}
-    await client.call("POST", "/broker/transaction", body, headers=PIPELINE_HEADERS, ok=200)
-
-
-PIPELINE_HEADERS = {}
+    await client.call("POST", "/broker/transaction", body, ok=200)
 
 
 @pytest.mark.sampled
@@ -133,7 +130,11 @@ async def test_an_outer_joins_unmatched_rows_are_not_late(is_filtered, is_replay
     """Some partitions lag by minutes or stay empty, so the pairs are far newer than the unmatched rows that follow them."""
     for seed in seeds:
         chance = random.Random(seed)
-        count = {"source": {"topic": "middle" if is_filtered else "joined"}, "window": {"size_ms": 10_000}, "into": {"topic": "out"}}
+        count = {
+            "source": {"topic": "middle" if is_filtered else "joined"},
+            "window": {"size_ms": 10_000},
+            "into": {"topic": "out"},
+        }
         async with running() as client:
             await create(client, "l", "r", partitions=chance.randint(2, 3))
             await create(client, "joined", "middle", partitions=chance.randint(1, 2))
@@ -160,7 +161,9 @@ async def test_an_outer_joins_unmatched_rows_are_not_late(is_filtered, is_replay
                 assert (await put(client, "q", count, query="?dry_run=1"))["late"] == 0
                 assert "warnings" not in await put(client, "q", count)
             await trio.sleep(20)
-            status = await until_read(client, "q", lambda status, rows=len(expected): status["late"] or status["rows_out"] == rows)
+            status = await until_read(
+                client, "q", lambda status, rows=len(expected): status["late"] or status["rows_out"] == rows
+            )
             assert status["late"] == 0
             assert {row["window"]["start_ms"]: row["count"] for row in await records(client, "out")} == expected
 

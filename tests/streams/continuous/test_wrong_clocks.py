@@ -104,8 +104,18 @@ async def test_a_restart_inside_an_upload_does_not_let_a_wrong_time_make_the_res
         assert len(stored_watermark(client)) == (3 if settings else 4)
 
 
+async def test_an_empty_partition_still_holds_the_watermark_after_a_restart():
+    async with running(topics__default_partitions=2) as client:
+        await write(client, 60_000)
+        await put(client, "q", COUNT)
+        await until_read(client, "q")
+        async with suspended(client):
+            await write(client, 0, partition=1)
+        assert (await until_read(client, "q"))["late"] == 0
+
+
 def test_the_stored_form_at_level_9_does_not_change():
-    golden = bytes.fromhex("93" "91" "92920000cd03e8" "91920001" "cd07d0")  # fmt: skip
+    golden = bytes.fromhex("93 9192920000cd03e8 91920001 cd07d0")
     query = build_query(read_stream(COUNT), CODEC)
     query.watermark.track([(0, 0), (0, 1)])
     query.feed(Batch(0, 0, 0, [b'{"at":900}'], [0], written=[1000]))
@@ -141,9 +151,7 @@ async def test_future_times_is_refused_beside_a_member_of_the_previous_release(m
 
 
 @pytest.mark.sampled
-@pytest.mark.parametrize(
-    "definition", [COUNT, COUNT | {"window": SESSION}, SELF_JOIN], ids=["tumbling", "session", "join"]
-)
+@pytest.mark.parametrize("definition", [COUNT, COUNT | {"window": SESSION}, SELF_JOIN], ids=["tumbling", "session", "join"])
 @pytest.mark.parametrize("wait_s", [0, 20], ids=["open", "closed by the clock"])
 async def test_a_stored_watermark_in_the_future_recovers(definition, wait_s):
     async with running(**ONE_PARTITION) as client:
@@ -189,8 +197,7 @@ async def test_the_status_names_the_only_partition_once_it_has_been_silent_for_l
 async def test_a_future_timestamp_does_not_put_a_filters_output_out_of_order():
     async with running(topics__default_partitions=2) as client:
         for partition, times in enumerate([(1, now(client) + YEAR, 3, 5), (2, 4, 6)]):
-            batch = [record(b"", b'{"at":%d}' % at, timestamp_ms=at) for at in times]
-            await send(client, *batch, topic="t", partition=partition)
+            await send(client, *[record(b"", b'{"at":%d}' % at, timestamp_ms=at, partition=partition) for at in times])
         await client.post("/broker/topics", {"name": "out", "partitions": 1})
         await put(client, "q", {"source": {"topic": "t"}, "into": {"topic": "out"}})
         await until_read(client, "q")

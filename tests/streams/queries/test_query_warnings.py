@@ -116,15 +116,15 @@ async def test_a_dry_run_warns_of_dates_as_numbers() -> None:
         sides = {"left": SOURCE, "right": SOURCE, "on": {"left_key": "at", "right_key": "at"}, "into": {"topic": "out"}}
         body = {**sides, "window": {"left_time_field": "at", "right_time_field": "at", "right_time_unit": "ymd"}}
         reply = (await client.call("PUT", "/streams/s?dry_run=1", body, ok=200)).json()
-        assert ['"left_time_unit":"ymd"' in one for one in reply["warnings"]] == [True, False], "it also explains the lack of pairs"
+        assert ['"left_time_unit":"ymd"' in one for one in reply["warnings"]] == [True, False], (
+            "it also explains the lack of pairs"
+        )
 
 
 async def test_a_join_warns_about_both_sides() -> None:
     body = {"left": SOURCE, "right": SOURCE, "on": {"left_keys": ["k", "l"], "right_keys": ["k", "k"]}, "explain": True}
     async with running() as client:
-        await client.produce(
-            "t", b'{"k":1,"l":1,"at":20260501}', b'{"k":1,"at":20260501}', b'{"k":1,"l":2,"at":"x"}', b"text"
-        )
+        await client.produce("t", b'{"k":1,"l":1,"at":20260501}', b'{"k":1,"at":20260501}', b'{"k":1,"l":2,"at":"x"}', b"text")
         window = {"left_time_field": "at", "right_time_field": "at", "right_time_unit": "ymd"}
         reply = await client.post("/broker/join", {**body, "window": window})
         warnings = " ".join(reply["warnings"])
