@@ -25,6 +25,7 @@ from ayder.broker.writing.request_keys import CURRENT_KEY, Answer, RequestKey, d
 from ayder.http.context import Context, require_ready
 from ayder.http.errors import STATUS
 from ayder.http.execution.awaiting import response_of
+from ayder.http.handlers.produce.options import idempotency_key_of
 from ayder.http.messages import HandlerResult, Request, Response, Work
 from ayder.http.parsing.parameter_types import Header
 from ayder.http.parsing.params import Query, parse_query
@@ -36,7 +37,6 @@ from ayder.model.commands import KV_TRANSACTION, LEVEL_9
 from ayder.model.errors import AyderError, ErrorCode, Outcome
 from ayder.storage.interface import KvDamaged
 
-_NAMESPACE: Final = namespace_prefix("_requests")
 _KEY_HEADER: Final = Header("Idempotency-Key", "A retry with the same key changes nothing, and gets the first response")
 _ERRORS: Final = (ErrorCode.IDEMPOTENCY_KEY_REUSED, ErrorCode.RESULT_LOST, ErrorCode.MEMORY_FULL, ErrorCode.KEYS_DAMAGED)
 _OTHER_ACTIONS: Final = ("kv", "transact", "admin")
@@ -57,7 +57,7 @@ def with_idempotency_key(route: Route) -> Route:
 
     @functools.wraps(route.handler)  # the OpenAPI document takes its name and docstring
     def handler(context: Context, request: Request, parameters: tuple[bytes, ...]) -> HandlerResult:
-        key = _KEY_HEADER.read(request)
+        key = idempotency_key_of(context, _KEY_HEADER.read(request) or b"", headers={})
         if not key or Query(request.query).flag("dry_run"):  # a dry run changes nothing, and its rows must not be stored
             return route.handler(context, request, parameters)
         request.is_repeatable = context.broker.state.level >= LEVEL_9
@@ -79,7 +79,9 @@ class _Attempt:
     _key: bytes
 
     async def run(self) -> Response:
-        identity = _NAMESPACE + _hash(self._request.principal.name, self._key)  # a token never gets another's response
+        # Each token has a namespace of its own, so that it can neither get another's response nor displace its keys.
+        namespace = namespace_prefix(f"_requests.{_hash(self._request.principal.name).hex()}")
+        identity = namespace + _hash(self._key)
         running = self._context.broker.proposals.running_requests
         if identity in running:
             message = "an earlier request with this idempotency key is still in progress; retry shortly"
@@ -88,20 +90,20 @@ class _Attempt:
         try:
             await self._context.proposer.drain()  # an earlier attempt may have timed out, and still be committed
             require_ready(self._context)
-            key = RequestKey(self._use(identity), self._context.broker.driver.consensus.current_term)
+            key = RequestKey(self._use(namespace, identity), self._context.broker.driver.consensus.current_term)
             answer = self._stored_answer(key.use)
             return await self._execute(key) if answer is None else _repeated(answer)
         finally:
             running.remove(identity)
 
-    def _use(self, identity: bytes) -> Use:
+    def _use(self, namespace: bytes, identity: bytes) -> Use:
         # Only the parameters that say what to do count, since ``forward``, ``timeout_ms`` and the like may differ in a retry.
         query = parse_query(self._request.query)
         options = [query.get(parameter.name.encode()) for parameter in self._route.parameters if parameter.name != "timeout_ms"]
         # The key is stored only as a hash, so it keeps the digest from revealing what an erasure's body has named.
         digest = _hash(self._key, self._route.method, self._route.template, self._parameters, options, self._request.body)
         kv = self._context.kv
-        window = kv.idempotency_window(_NAMESPACE, kv.is_new_idempotency_key(identity))
+        window = kv.idempotency_window(namespace, kv.is_new_idempotency_key(identity))
         return Use(identity, digest, window.maximum_ms, window.entries, window.minimum_s)
 
     def _stored_answer(self, use: Use) -> Answer | None:

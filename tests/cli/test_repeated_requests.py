@@ -106,6 +106,7 @@ def use_keys_transactions_and_schedules(client, name):
     schedule.pause()
     schedule.resume()
     schedule.run()
+    schedule.delete()
 
 
 def use_queues(client, name):
@@ -127,17 +128,20 @@ def use_queues(client, name):
                 break
     queue.filter(key_prefix="k")
     queue.hold(600)
+    queue.configure(dead_letter=name + ".dead")
+    queue.redrive()
+    queue.delete(force=True)
+    client.group(name).delete_topic(name)
+    client.group(name).delete()
 
 
 CLIENT = Path(ayder.client.__file__).parent
 NOT_SENT_TWICE = {
     "receiver._ack_and_receive": "a repeated receive leases further records, as Q-2 says",
-    "queue_admin.change_jobs": "it is repeatable only to wake a workflow",
+    "queue_admin.change_jobs": "tests/system/lost_responses/administration.py has its requests",
     "result_acks._send": "tasks have their rows in tests/system/lost_responses",
     "sending.produce": "a transaction with an idempotency key",
-    "deployment._delete_schedule": "a deployment wants the schedule gone, whenever it was created",
-    "destructive.post_discard": "only the CLI uses it, and test_commands covers that",
-    "erasures.erase_request": "a retry starts a second erasure of the same keys, as API-1 says",
+    "erasures.erase_request": "it has a row in tests/system/lost_responses",
     "erasing._save_ids": "it stores the same list again, and nothing depends on the version",
     "output._describe_or_create": "the same request as Topic.create",
     "dead_letters._configure": "it sets the same topic again",

@@ -94,6 +94,14 @@ async def test_a_delayed_duplicate_of_a_rejected_request_is_rejected_too(path):
         await client.get(path)
 
 
+@pytest.mark.parametrize("key", [b"undefined", b"k" * 1000])
+async def test_an_invalid_key_changes_nothing(key):
+    async with running() as client:
+        await client.produce("t", b"0")
+        await client.call("DELETE", "/broker/topics/t", headers={b"idempotency-key": key}, ok=400)
+        await client.get("/broker/topics/t")
+
+
 async def test_an_invalid_request_stores_nothing():
     async with running() as client:
         await client.produce("t", b"0")

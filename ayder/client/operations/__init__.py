@@ -1,1 +1,1 @@
-"""The requests behind the public classes' batches, deletions, purges and seeks. Nothing here performs I/O."""
+"""The requests behind the public classes' batches. Nothing here performs I/O."""

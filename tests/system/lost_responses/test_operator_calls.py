@@ -1,15 +1,13 @@
-"""The rows of deletions, purges, seeks and settings, in Python and the CLI. Only an erasure may affect later writes."""
+"""The rows of deletions, purges, seeks and settings, in Python and the CLI. None affects later writes."""
 
 import pytest
 
 from ayder.client import OutcomeUnknown
 from tests.support.soak import in_soak
-from tests.system.lost_responses.table import DELAY_FAULTS, RESPONSE_FAULTS, Excepted, row
+from tests.system.lost_responses.table import RESPONSE_FAULTS, row
 
 BOTH = ("drop-response", "last")
 UNKNOWN = 3
-DELAYED = "A seek or a change of settings takes effect each time that it arrives"
-LATE_DELETION = "or before a delayed attempt arrives"
 
 
 def write_when_lost(cell, write):
@@ -114,13 +112,13 @@ def test_a_deletion_succeeds_if_nothing_else_happens(cell, action, caller):
 
 
 @pytest.mark.parametrize(("action", "caller"), list(cases(DELETIONS, ["group"])))
-@row(Excepted(faults=DELAY_FAULTS, request="DELETE", failure="deleted again", sentence=LATE_DELETION), only="DELETE")
-def test_a_deletion_spares_a_successor_and_reports_an_unknown_outcome(cell, action, caller):
+@row(in_ci=BOTH, only="DELETE")
+def test_a_deletion_spares_a_successor(cell, action, caller):
     create_everything(cell, "key")
     is_response_lost = cell.fault in RESPONSE_FAULTS
     if is_response_lost:
         write_when_lost(cell, lambda: create_everything(cell, "none"))
-    assert call(cell, caller, *DELETIONS[action]) != is_response_lost
+    assert call(cell, caller, *DELETIONS[action])
     if not is_response_lost:
         create_everything(cell, "none")
     cell.proxy.deliver()
@@ -129,7 +127,7 @@ def test_a_deletion_spares_a_successor_and_reports_an_unknown_outcome(cell, acti
 
 @pytest.mark.parametrize("has_later_failure", [False, True])
 @row(only="/discard")
-def test_a_discard_is_repeated_unless_another_job_has_died(cell, has_later_failure):
+def test_a_discard_spares_a_later_dead_letter(cell, has_later_failure):
     def fail(value):
         cell.fill("none", [value], dead_letter=cell.name + ".dead")
         cell.queue.run(lambda job: job.dead_letter(), follow=False)
@@ -138,19 +136,22 @@ def test_a_discard_is_repeated_unless_another_job_has_died(cell, has_later_failu
     later = ["later"] if has_later_failure and cell.fault in RESPONSE_FAULTS else []
     if later:
         write_when_lost(cell, lambda: fail("later"))
-    assert call(cell, "cli", None, "queue discard NAME NAME --all") == (not later)
+    assert call(cell, "cli", None, "queue discard NAME NAME --all")
     assert [job.preview for job in cell.queue.list_jobs("dead")] == later
 
 
 @pytest.mark.parametrize("caller", ["blocking", "async", "cli"])
 @row(in_ci=LOSSES)
-def test_an_erasure_is_repeated(cell, caller):
+def test_an_erasure_spares_later_records(cell, caller):
     cell.fill(values=["private"])
+    is_response_lost = cell.fault in RESPONSE_FAULTS
+    ensure_written = write_when_lost(cell, lambda: cell.topic.send("later", key="k") if is_response_lost else None)
     assert call(cell, caller, lambda client, name: client.erase("k", name), "erase k -t NAME")
-    assert cell.stored() == [""]
+    ensure_written()
+    assert cell.stored() == (["", "later"] if is_response_lost else [""])
 
 
-@row(Excepted(faults=("last",), request="/pause|/reset", failure="undone", sentence=DELAYED), in_ci=BOTH)
+@row(in_ci=BOTH)
 def test_later_changes_stay(cell):
     cell.fill("none")
     queue = cell.client.queue(cell.name, cell.name)
