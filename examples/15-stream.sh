@@ -12,7 +12,7 @@ send() { must '"ok":true' "$(call --data-binary @- "$URL/broker/topics/$readings
 query="{\"source\":{\"topic\":\"$readings\",\"partition\":0},
  \"window\":{\"type\":\"tumbling\",\"size_ms\":3600000,\"time_field\":\"at\"},
  \"aggregate\":{\"group_by\":[\"house\"],\"measures\":[{\"op\":\"sum\",\"field\":\"kwh\"},{\"op\":\"max\",\"field\":\"kwh\"}]},
- \"into\":{\"topic\":\"$hourly\",\"kv\":\"$hourly\"},\"idle_ms\":0,\"max_ahead_ms\":60000}"
+ \"into\":{\"topic\":\"$hourly\",\"kv\":\"$hourly\"},\"idle_ms\":0}"
 
 echo "1. produce meter readings for two houses"
 send <<'READINGS'

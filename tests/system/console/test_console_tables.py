@@ -38,9 +38,10 @@ def test_a_query_is_created_with_a_limit_on_future_times_and_a_late_topic(browse
     browser.fill("Output topic", "gauges.minutes")
     browser.fill("Topic for late records", "gauges.late")
     browser.fill("Maximum time ahead (ms)", "0")
+    browser.click("label.switch", "Let future times close windows")
     browser.click("label.switch", "Dry run")
     browser.fill("Name", "minutes")
     browser.press("Enter")
     browser.see("Ignores times ahead by more than")
     definition = node.call("GET", "/streams/minutes")["definition"]
-    assert (definition["max_ahead_ms"], definition["into"]["late"]) == (0, "gauges.late")
+    assert (definition["max_ahead_ms"], definition["future_times"], definition["into"]["late"]) == (0, True, "gauges.late")

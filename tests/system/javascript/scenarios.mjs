@@ -234,10 +234,10 @@ export async function nullWithAKeyGetsOneWarningBecauseItDeletesNothing() {
 
 export async function aContinuousQueryTakesItsOptionsForWrongClocks() {
   await create();
-  await fill([1000, 4_000_000_000_000, 2000, 1].map((at) => ({ at })));
+  await fill([10_000, 4_000_000_000_000, 20_000, 1].map((at) => ({ at })));
   const late = `${topic}.late`;
   const window = { type: "tumbling", size_ms: 100, time_field: "at" };
-  const query = { source: { topic }, aggregate: {}, window, max_ahead_ms: 60_000, into: { kv: topic, late } };
+  const query = { source: { topic }, aggregate: {}, window, into: { kv: topic, late } };
   await api("PUT", `/streams/${topic}`, query);
   assert.deepEqual((await take(1, late)).map((record) => record.json()), [{ at: 1 }]);
 }

@@ -1,7 +1,8 @@
 """Generates the people, auctions and bids of an online auction, in the shape of the Nexmark benchmark.
 
 The events are chosen to expose a query that only approximates the original: prices and times have ties, times fall on window
-boundaries and are out of order by up to Nexmark's four seconds, and auctions continue across midnight and gaps of several hours.
+boundaries and are out of order by up to Nexmark's four seconds, which the default lateness covers, and auctions continue across
+midnight and gaps of several hours.
 
 Times are milliseconds. A few *closing* events follow days apart. They move the watermark of every stage in a chain past the real
 events, so no result depends on the clock.
@@ -14,7 +15,7 @@ from typing import NamedTuple
 
 DAY_MS = 86_400_000
 HOUR_MS = 3_600_000
-LATENESS_MS = 4000
+_DISORDER_MS = 4000
 START_MS = 20_500 * DAY_MS - 12_000
 CLOSING_MS = START_MS + 2 * DAY_MS
 """Results from this time on come from closing events."""
@@ -59,7 +60,7 @@ def events(count, seed=1):
     """Return ``count`` events. Bids favour recent auctions and people, and are partitioned by auction."""
     draw, people, auctions, generated = random.Random(seed), 0, 0, []
     for number in range(count):
-        time_ms = START_MS + 5 * number // count * 7 * HOUR_MS + number // 2 * 1000 - draw.randrange(0, LATENESS_MS + 1, 1000)
+        time_ms = START_MS + 5 * number // count * 7 * HOUR_MS + number // 2 * 1000 - draw.randrange(0, _DISORDER_MS + 1, 1000)
         if number % 20 == 0:
             people += 1
             topic, value = "person", _person(draw, people, time_ms)

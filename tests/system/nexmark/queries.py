@@ -9,7 +9,6 @@ from __future__ import annotations
 from typing import NamedTuple
 
 from ayder.streams.spec import MAX_DURATION_MS
-from tests.system.nexmark.events import LATENESS_MS
 
 UNSUPPORTED = {
     4: "averages each auction's highest bid, so a higher bid must retract an earlier row",
@@ -31,7 +30,6 @@ class Query(NamedTuple):
 def grouped(topic, window, group_by, **measures):
     """Return a continuous query. Each measure is given as ``name="op field"``."""
     listed = [dict(zip(("op", "field"), measure.split(), strict=True)) | {"as": name} for name, measure in measures.items()]
-    window = window and {**window, "allowed_lateness_ms": LATENESS_MS}
     return {"source": {"topic": topic}, "window": window, "aggregate": {"group_by": group_by, "measures": listed}}
 
 
@@ -41,7 +39,7 @@ def joined(left, right, on, left_fields, right_fields, within_ms=MAX_DURATION_MS
         "left": {"topic": left},
         "right": {"topic": right},
         "on": {"left_keys": list(on), "right_keys": list(on.values())},
-        "window": {"size_ms": within_ms, "allowed_lateness_ms": LATENESS_MS},
+        "window": {"size_ms": within_ms},
         "emit": {"left_fields": left_fields.split(), "right_fields": right_fields.split()},
     }
 

@@ -18,7 +18,7 @@ from ayder.client import Client, Message
 from ayder.client.testing import running_node
 from tests.support.soak import in_soak
 from tests.support.waiting import wait_for
-from tests.system.nexmark.events import CLOSING_DAYS, CLOSING_MS, PARTITIONS, closing_events, events
+from tests.system.nexmark.events import CLOSING_DAYS, CLOSING_MS, HOUR_MS, PARTITIONS, closing_events, events
 from tests.system.nexmark.queries import QUERIES, UNSUPPORTED
 
 SOURCES = ("person", "auction", "bid")
@@ -53,7 +53,7 @@ def running_stages(url, client, stages):
                     pipelines.append(pool.submit(run_pipeline, url, name, stage, stop, lambda _, name=name: started.add(name)))
                 else:
                     into = {"kv" if keeps_table(stage) else "topic": name}
-                    client.api("PUT", f"/streams/{name}", {**stage, "into": into, "idle_ms": 0})
+                    client.api("PUT", f"/streams/{name}", {**stage, "into": into, "idle_ms": HOUR_MS})
             wait_for(lambda: len(started) == len(pipelines), lambda: f"only {started} have started")
             yield
         finally:

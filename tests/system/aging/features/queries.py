@@ -6,7 +6,7 @@ from collections import Counter
 from tests.system.aging.application import Feature
 
 USERS = ("p", "q", "r")
-STREAMS = ("clicks-by-user", "large-clicks", "daily-clicks", "timed-clicks")
+STREAMS = ("clicks-by-user", "large-clicks", "daily-clicks", "timed-clicks", "forecast-clicks")
 FUTURE_MS = 10**13
 WINDOW_MS = 10
 
@@ -18,6 +18,7 @@ class Queries(Feature):
         self.ids = []
         self.newest_ms = 0
         self.on_time = Counter()
+        self.forecast = Counter()
         self.late = []
         await self.api("POST", "/broker/topics", {"name": "clicks", "partitions": 2})
         await self.api("POST", "/broker/topics", {"name": "people", "partitions": 1})
@@ -35,10 +36,11 @@ class Queries(Feature):
         timed = {
             "window": {"size_ms": WINDOW_MS, "time_field": "seen"},
             "into": {"kv": "clicks.timed", "late": "clicks.late"},
-            "max_ahead_ms": 60_000,
             "idle_ms": 0,
         }
         await self.api("PUT", "/streams/timed-clicks", {"source": {"topic": "clicks", "partition": 0}, **timed})
+        forecast = timed | {"into": {"kv": "clicks.forecast"}, "future_times": True}
+        await self.api("PUT", "/streams/forecast-clicks", {"source": {"topic": "clicks", "partition": 0}, **forecast})
         await self.create_aggregate()
         await self.produce()
         await self.check()
@@ -83,6 +85,8 @@ class Queries(Feature):
     def expect_windows(self, clicks):
         for click in clicks:
             start_ms = click["seen"] - click["seen"] % WINDOW_MS
+            if start_ms >= max(self.forecast, default=0):
+                self.forecast[start_ms] += 1
             if start_ms + WINDOW_MS <= self.newest_ms:
                 self.late.append(click["id"])
             else:
@@ -133,8 +137,9 @@ class Queries(Feature):
         rows = [entry.json() async for entry in self.client.kv(self.table).items()]
         assert {row["group"]["user"]: row["count"] for row in rows} == self.counts
         assert sorted([record.json()["id"] async for record in self.client.topic("clicks.large").read()]) == self.large
-        windows = [entry.json() async for entry in self.client.kv("clicks.timed").items()]
-        assert {row["window"]["start_ms"]: row["count"] for row in windows} == self.on_time
+        for table, expected in (("clicks.timed", self.on_time), ("clicks.forecast", self.forecast)):
+            windows = [entry.json() async for entry in self.client.kv(table).items()]
+            assert {row["window"]["start_ms"]: row["count"] for row in windows} == expected
         assert sorted([record.json()["id"] async for record in self.client.topic("clicks.late").read()]) == self.late
         changes = [record.json() async for record in self.client.topic("clicks.daily").read()]
         counts = sorted(row["count"] for row in changes)
