@@ -6,7 +6,7 @@ so a value cannot contain a comma, and ``*`` is a wildcard only at the end of a 
 Spaces around the name and the values are ignored.
 
 Queues store the text of their filters in the log, so stored text must keep its meaning. They store it ``without_spaces``, and a
-space that an earlier release stored still counts (``is_stored``).
+space that 0.14.0 stored still counts (``is_stored``).
 """
 
 from __future__ import annotations

@@ -8,10 +8,12 @@ from __future__ import annotations
 import base64
 import re
 from collections.abc import Callable
+from functools import cached_property
 from typing import Final
 
 import attrs
 
+from ayder.broker.queues.restrictions.job_filter import checked_filter
 from ayder.config.loading import ConfigError
 from ayder.config.webhook_settings import InboundHookConfig, OutboundHookConfig, WebhooksConfig
 from ayder.formats.text_encoding import decode_text
@@ -35,13 +37,10 @@ class OutboundHook:
     keys: tuple[bytes, ...] = attrs.field(repr=False)
     headers: dict[bytes, bytes] = attrs.field(repr=False)
 
-    @property
+    @cached_property
     def filter(self) -> QueueFilter | None:
         """The filter that the hook's queue must have, or ``None`` if the hook's settings leave it open."""
-        config = self.config
-        if config.filter_key_prefix or config.filter_header:
-            return QueueFilter(config.filter_key_prefix, config.filter_header)
-        return None
+        return checked_filter(key_prefix=self.config.filter_key_prefix or None, header=self.config.filter_header or None)
 
 
 @attrs.frozen

@@ -132,6 +132,10 @@ async def test_a_waiting_hook_reads_nothing_under_another_filter(tmp_path, out, 
         assert receiver.bodies == [b"first", b"second"]
 
 
-async def test_a_space_in_a_hooks_header_filter_causes_a_warning(tmp_path, out):
+async def test_spaces_in_a_hooks_header_filter_are_ignored(tmp_path, out):
     async with receiving() as receiver, configured(tmp_path, out(receiver.url, filter_header="type: order")) as node:
-        assert any("filter_header" in warning and "space" in warning for warning in node.client.node.config.warnings)
+        for kind in (b"refund", b"order"):
+            await node.client.call("POST", "/broker/topics/t/produce", kind, headers={b"ayder-header-type": kind}, ok=200)
+        await node.client.call("PUT", f"{QUEUE}/filter", {"header": "type :order"}, ok=200)
+        await until(lambda: receiver.calls and node.outbound()["pending"] == 0)
+        assert receiver.bodies == [b"order"]

@@ -67,7 +67,7 @@ async def test_the_last_remaining_member_may_start_standalone(tmp_path: Path) ->
         for other in {"n1", "n2", "n3"} - {name}:
             await leader.post("/ha/membership/remove", {"node_id": other})
     async with living_as(tmp_path / name, "", raft__node_id=name) as client:
-        page = await client.get("/broker/topics/t/0/records?partition=0")
+        page = await client.get("/broker/topics/t/0/records")
         assert [message["value"] for message in page["messages"]] == ["kept"]
 
 

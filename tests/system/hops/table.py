@@ -70,13 +70,6 @@ def in_produce(scene):
     return scene.read(scene.topic)
 
 
-@hop(warns="key", lacks=f"{VALUES_ONLY} order")  # only a batch takes this parameter, and records without a key have no order
-def in_produce_with_key_field(scene):
-    for change in scene.updates:
-        scene.api("POST", f"{TOPICS}/{scene.topic}/produce?key_field=id", change.value)
-    return scene.read(scene.topic)
-
-
 @hop()
 def in_typed_batch(scene):
     scene.api("POST", f"{TOPICS}/{scene.topic}/produce-ndjson?format=records", scene.typed)

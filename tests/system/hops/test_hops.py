@@ -18,7 +18,7 @@ from tests.system.hops.table import HANDLER_FAILED, HOPS
 pytestmark = [pytest.mark.slow, pytest.mark.all_cases]
 
 MENTIONS = {
-    "key": "without a key|key_field is not a parameter",
+    "key": "without a key",
     "deletion": "empty tombstones|tombstones were skipped|ignores the header ayder-tombstone|erased tombstone|JSON value",
     "valued": "tombstones .*as live|erased tombstone",
     "trace": "trace context",

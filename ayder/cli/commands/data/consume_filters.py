@@ -52,7 +52,7 @@ def conditions(options: Options) -> dict[str, Any]:
 def query_parameters(options: Options) -> dict[str, object]:
     """Return the filter for ``--curl``."""
     if options.follow and (options.since or options.until):
-        raise UsageError("--since and --until cannot be combined with --curl and --follow, because an event stream ignores them")
+        raise UsageError("--since and --until cannot be combined with --curl and --follow, because an event stream has no bounds")
     parameters = conditions(options) | {"own_partition": 1 if options.own_partition else None}
     if options.key and options.end is not None and options.end.kind == "offset":
         parameters["end_offset"] = options.end.value
