@@ -39,6 +39,9 @@ FENCES: Final = "_fences"
 STREAM_STATE: Final = "_streams"
 UNCHECKED_ROWS: Final = "_unchecked"
 """Holds reports of how many rows of a query's table an erasure could not check, because their keys are shortened."""
+ERASURE_NOTES: Final = "_erasures"
+LINKS: Final = "_links"
+PIPELINES: Final = "_pipelines"
 
 _PUT: Final = struct.Struct("<qQH6x")
 _DELETE: Final = struct.Struct("<qH6x")

@@ -3,6 +3,9 @@
 An erasure identifies keys by a keyed hash, and applies to each partition up to an end offset. A matching record keeps its
 offset, timestamp and size (``sizes.py``), and becomes an empty record with the header ``ayder-erased``. Readers see that form
 as soon as the erasure is applied, and the files are rewritten later. Both use ``Mask``.
+
+A copy that has been given another key is identified by its offset instead. It must have a key, because the lack of one is how an
+erased record is recognised.
 """
 
 from __future__ import annotations
@@ -56,16 +59,30 @@ class Erasure(msgspec.Struct, array_like=True, frozen=True):
     """Exclusive end offsets, keyed by partition uid. Partitions that never held a record are omitted."""
     deleted: bool = False
     """Whether the KV files must be purged too, because the erasure deletes KV keys: the user's, or a continuous query's."""
+    copies: dict[int, tuple[int, ...]] = {}
+    """The ascending offsets of further records, by partition uid. The digests do not apply to these partitions."""
+
+    @property
+    def key_topic_ids(self) -> set[int]:
+        """The topics to which the digests apply."""
+        return set(map(topic_of, self.ends))
 
     @property
     def topic_ids(self) -> set[int]:
-        return set(map(topic_of, self.ends))
+        return set(map(topic_of, self.all_ends))
+
+    @property
+    def all_ends(self) -> dict[int, int]:
+        """Like ``ends``, but also for the partitions of ``copies``."""
+        if not self.copies:
+            return self.ends
+        return {uid: offsets[-1] + 1 for uid, offsets in self.copies.items()} | self.ends
 
 
 class Mask:
     """A set of erasures that can be applied to batches of records. It is immutable, so threads may share it."""
 
-    __slots__ = ("_by_salt", "_ends", "deleted")
+    __slots__ = ("_by_salt", "_copies", "_ends", "deleted")
 
     def __init__(self, erasures: Iterable[Erasure] = ()) -> None:
         self.deleted = False
@@ -74,9 +91,12 @@ class Mask:
         """The highest end offset of any erasure, keyed by partition uid."""
         self._by_salt: dict[bytes, dict[bytes, list[Mapping[int, int]]]] = {}
         """The end offsets of the erasures that match a key, by salt and key digest. Erasures usually share one salt."""
+        self._copies: dict[int, set[int]] = {}
         for erasure in erasures:
             self.deleted = self.deleted or erasure.deleted
-            for uid, end in erasure.ends.items():
+            for uid, offsets in erasure.copies.items():
+                self._copies.setdefault(uid, set()).update(offsets)
+            for uid, end in erasure.all_ends.items():
                 self._ends[uid] = max(end, self._ends.get(uid, 0))
             digests = self._by_salt.setdefault(erasure.salt, {})
             for digest in erasure.digests:
@@ -99,7 +119,10 @@ class Mask:
         """Return the indexes of the erased records among ``keys``, which start at ``base_offset`` of partition ``uid``."""
         if not self.covers(uid, base_offset):
             return []
-        return self._matching(keys, lambda ends, index: base_offset + index < ends.get(uid, 0))
+        indexes = self._matching(keys, lambda ends, index: base_offset + index < ends.get(uid, 0))
+        if (copies := self._copies.get(uid)) is None:
+            return indexes
+        return sorted({*indexes, *(index for index, key in enumerate(keys) if key and base_offset + index in copies)})
 
     def has_erased_key(self, run: Run) -> bool:
         """Return whether the batch of records ``run`` contains a key that is erased in any partition, at any offset."""
@@ -139,6 +162,7 @@ class SearchMask(Mask):
     def __init__(self, mask: Mask, is_deleted: Callable[[int], bool]) -> None:
         self.deleted = mask.deleted
         self._ends = mask._ends  # noqa: SLF001  (its base class)
+        self._copies = mask._copies  # noqa: SLF001  (its base class)
         self._by_salt = mask._by_salt  # noqa: SLF001  (its base class)
         self._is_deleted = is_deleted
 

@@ -24,6 +24,7 @@ from ayder.model.commands import (
     DeleteStream,
     DeleteTopic,
     Erase,
+    EraseWithCopies,
     ErasingStep,
     GrowTopic,
     Guard,
@@ -57,7 +58,8 @@ TAGS = {
     CreateTopic: 2, DeleteTopic: 3, CommitOffsets: 4, SetRetention: 5, TrimPartitions: 6, BatchHead: 7, PutStream: 12,
     DeleteStream: 13, SetStreamState: 14, StreamStep: 15,
     SetTopicSchema: 16, CreateCheckedTopic: 17, RaiseLevel: 19, CorrectClock: 20, Guard: 21, PutQueue: 24,
-    ClaimPartitions: 26, DeleteQueue: 27, GrowTopic: 28, Erase: 29, ErasingStep: 30, SetIdempotencyPolicy: 31,
+    ClaimPartitions: 26, DeleteQueue: 27, GrowTopic: 28, Erase: 29,
+    EraseWithCopies: 41, ErasingStep: 30, SetIdempotencyPolicy: 31,
     RequireLevel: 33, SetJobRetention: 34, SetQueueLimits: 35, SetQueueFilter: 36, CreatePriorityTopic: 37,
     CreateCheckedPriorityTopic: 38, SetIdempotencyBudget: 39,
 }  # fmt: skip

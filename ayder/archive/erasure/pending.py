@@ -108,7 +108,7 @@ def archived_erasure(
 
     The result names the topics that had records at the time of the erasure, and ``more_topics``.
     """
-    topics = tuple(sorted({*erasure.topic_ids, *more_topics}))
+    topics = tuple(sorted({*erasure.key_topic_ids, *more_topics}))
     return _to_archived(history_id, erasure.index, erasure.log_time_ms + correction_ms, topics, erasure.salt, erasure.digests)
 
 

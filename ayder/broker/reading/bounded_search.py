@@ -28,11 +28,12 @@ class BoundedSearch:
         self._bytes_left = MAX_BYTES
 
     async def visit(
-        self, partition: Partition, within: range, keys: AbstractSet[bytes], visitor: Callable[[Slice, list[int]], bool]
+        self, partition: Partition, within: range, keys: AbstractSet[bytes] | None, visitor: Callable[[Slice, list[int]], bool]
     ) -> bool:
         """Call ``visitor`` with each slice that has some of the keys, and their indexes in its run, until it returns true.
 
-        Return ``False`` if the search had to give up, because it reached the limit or could not read some records.
+        If ``keys`` is ``None``, every record counts. Return ``False`` if the search had to give up, because it reached the
+        limit or could not read some records.
         """
         offset = within.start
         while (offset := max(offset, partition.log_start_offset)) < within.stop:
@@ -49,8 +50,8 @@ class BoundedSearch:
             await self._time_slice.next_if_over()
         return True
 
-    async def _step(self, partition: Partition, within: range, keys: AbstractSet[bytes]) -> Page:
-        if len(keys) == 1:
+    async def _step(self, partition: Partition, within: range, keys: AbstractSet[bytes] | None) -> Page:
+        if keys is not None and len(keys) == 1:
             search = KeySearch(self._fetcher, next(iter(keys)))
             page = await search.fetch(partition, within, STEP_RECORDS)
             self._records_left -= search.scanned_records
@@ -64,8 +65,10 @@ class BoundedSearch:
         return page
 
 
-def _indexes_of(keys: AbstractSet[bytes], piece: Slice) -> list[int]:
+def _indexes_of(keys: AbstractSet[bytes] | None, piece: Slice) -> list[int]:
     run = piece.cached.run
+    if keys is None:
+        return list(range(piece.first, piece.last))
     if not run.flags & KEYS:
         return []
     return [index for index, key in enumerate(run.keys(piece.first, piece.last), piece.first) if key in keys]

@@ -104,7 +104,7 @@ class ErasedRecords:
         # A completed erasure is applied again only if the log was truncated or replaced, so the files must be checked again.
         if erasures and erasures[0].index <= self.done_index:
             self.reach(0)
-        uids = {uid for erasure in erasures for uid in erasure.ends}
+        uids = {uid for erasure in erasures for uid in erasure.all_ends}
         if uids:
             for forget in self.holders:
                 forget(uids)

@@ -10,7 +10,7 @@ from collections.abc import Collection, Sequence
 from typing import Final, NamedTuple
 
 from ayder.broker.state.topics import TopicCatalogue
-from ayder.model.commands import Erase
+from ayder.model.commands import Erase, EraseWithCopies
 from ayder.model.entries import LogEntry
 from ayder.model.erasure import Erasure
 from ayder.model.errors import AyderError, ErrorCode
@@ -18,7 +18,7 @@ from ayder.model.records import partition_uid
 
 MAX_ERASURES: Final = 1000
 _MAX_PARTITIONS: Final = 200_000
-"""Maximum total number of partitions across all erasures. The newest erasure alone may exceed it."""
+"""Maximum total number of partitions and listed offsets across all erasures. The newest alone may exceed it."""
 
 
 class ErasureBegun(NamedTuple):
@@ -63,16 +63,21 @@ class Erasures:
         for topic_id in command.topic_ids:
             if topic_id in read_by_queries and topic_id not in catalogue.by_id:
                 ends[partition_uid(topic_id, 0)] = 0
+        copies = command.copies if isinstance(command, EraseWithCopies) else {}
+        erasure = Erasure(entry.index, entry.log_time_ms, command.salt, command.digests, ends, command.deleted, copies)
         kept = self.known
-        partitions = len(ends) + sum(len(erasure.ends) for erasure in self.known)
+        partitions = sum(map(_size_of, (*kept, erasure)))
         while kept and (len(kept) >= MAX_ERASURES or partitions > _MAX_PARTITIONS):
             if kept[0].index > command.forget_until:  # some member has not completed even the oldest erasure
                 return AyderError(
                     ErrorCode.OVERLOADED, "too many erasures are in progress; retry after one has completed", retry_after=60
                 )
-            partitions -= len(kept[0].ends)
+            partitions -= _size_of(kept[0])
             kept = kept[1:]
-        erasure = Erasure(entry.index, entry.log_time_ms, command.salt, command.digests, ends, command.deleted)
         self.known = (*kept, erasure)
         self._newest_by_topic = None
         return ErasureBegun(erasure)
+
+
+def _size_of(erasure: Erasure) -> int:
+    return len(erasure.ends) + sum(map(len, erasure.copies.values()))

@@ -5,6 +5,7 @@ a copy. To prevent that, the leader checks just before it appends a copy whether
 an emptied record instead, as if the erasure had come after the copy.
 
 An erasure names record keys by their salted digests. It covers the offsets below ``ends[uid]`` in the partition with id ``uid``.
+It may also list single offsets.
 """
 
 from __future__ import annotations
@@ -39,6 +40,9 @@ def without_erased(data: bytes, copies: Sequence[Copy], erasures: Sequence[Erasu
     erased: set[int] = set()
     for erasure in later:
         erased.update(_erased_places(erasure, indexes[erasure.salt]))
+    for erasure in erasures:
+        if erasure.copies:
+            erased.update(copy.place for copy in copies if copy.offset in erasure.copies.get(copy.uid, ()))
     return emptied(run, erased) if erased else data
 
 

@@ -224,8 +224,8 @@ class PageColumns:
         return {index for index, headers in enumerate(self._binary(self._headers).to_pylist()) if _is_tombstone(headers)}
 
     def empty_tombstones(self) -> set[int]:
-        """Return the indexes of the tombstones that have no value."""
-        return {index for index in self.tombstones if not self.values[index]}
+        """Return the indexes of the tombstones whose value is empty or ``null``."""
+        return {index for index in self.tombstones if self.values[index] in (b"", b"null")}
 
     def hidden(self) -> set[int]:
         """Return the indexes of the records that queries skip: erased records, and dead letters that were appended again."""

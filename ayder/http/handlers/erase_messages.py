@@ -3,16 +3,17 @@
 from __future__ import annotations
 
 import logging
-from collections.abc import Collection, Iterator
+from collections.abc import Collection, Iterator, Sequence
 from typing import Final
 
 import attrs
 
 from ayder.broker.cleaning.erasure_streams import UncheckedRows
-from ayder.broker.state.streams import StreamTable
+from ayder.broker.state.machine import StateMachine
 from ayder.http.access.query_scopes import may_see_query
 from ayder.http.authentication.auth import DESCRIBE, Principal
 from ayder.model.errors import AyderError, ErrorCode
+from ayder.streams.continuous.erasure_notes import Reason, Unchecked
 from ayder.streams.erasing.readers import Lagging, Reader
 
 logger = logging.getLogger("ayder.eraser")
@@ -34,6 +35,17 @@ _MAY_BE_INCOMPLETE: Final = (
     "the continuous query {} cuts off table keys over 380 bytes and leaves key fields out of its rows; if it has such rows, "
     "they cannot be checked, and the erasure's status will have `incomplete` instead of becoming done"
 )
+_REASONS: Final = {
+    Reason.RECORDS_GONE: "its rows have other keys, and some of their records have been deleted",
+    Reason.TOO_MANY: "its rows have other keys, and there are too many to search",
+    Reason.INDISTINCT: "some of its rows cannot be told from other people's",
+    Reason.JOINED: "a pipeline has joined the erased data into its rows",
+    Reason.UNKNOWN: "a pipeline of an earlier release has written its rows",
+}
+_UNCHECKED_ADVICE: Final = (
+    "If such a topic has the person's keys, name it too. Otherwise delete these outputs, build them again from their sources, "
+    "and repeat the erasure"
+)
 
 
 @attrs.frozen
@@ -41,7 +53,7 @@ class ErasureMessages:
     """Builds the messages for one client."""
 
     _principal: Principal
-    _queries: StreamTable
+    _state: StateMachine
 
     def refusal(self, holding: set[Reader]) -> AyderError:
         """Return the error for an erasure that has waited in vain for these readers."""
@@ -63,8 +75,26 @@ class ErasureMessages:
     def may_be_incomplete(self, query: str) -> str:
         return _MAY_BE_INCOMPLETE.format(self._query_name(query))
 
-    def unchecked_rows(self, reports: Collection[UncheckedRows]) -> str:
-        """Return why an erasure with these reports will never be done."""
+    def incomplete(self, outputs: Sequence[Unchecked], reports: Collection[UncheckedRows] = ()) -> str:
+        """Return why an erasure will never be done, or an empty string if it has checked everything."""
+        problems = []
+        if outputs:
+            listed = "; ".join(f"{self._output_name(item.output)}, as {_REASONS[item.reason]}" for item in outputs[:_MAX_NAMED])
+            more = f"; and {len(outputs) - _MAX_NAMED:,} more" if len(outputs) > _MAX_NAMED else ""
+            problems.append(f"copies of the erased records may remain in {listed}{more}. {_UNCHECKED_ADVICE}")
+        if reports:
+            problems.append(self._cut_off_rows(reports))
+        return ". Also, ".join(problems)
+
+    def _output_name(self, output: int | str) -> str:
+        if isinstance(output, str):
+            return f"the table {self._table_name(output)}"
+        topic = self._state.catalogue.by_id.get(output)
+        if topic is None:
+            return "a topic that has been deleted since"
+        return f"the topic {repr(topic.name) if self._principal.allows(DESCRIBE, topic.name) else _HIDDEN}"
+
+    def _cut_off_rows(self, reports: Collection[UncheckedRows]) -> str:
         tables = ", ".join(
             f"{report.rows:,} in the table {self._table_name(report.namespace)} of query {self._query_name(report.stream)}"
             for report in reports
@@ -85,7 +115,7 @@ class ErasureMessages:
         return self._may_see_query(reader.name) if reader.is_query else self._principal.allows(DESCRIBE, reader.topic)
 
     def _may_see_query(self, name: str) -> bool:
-        return self._principal.allows("admin") or may_see_query(self._principal, self._queries.by_name.get(name))
+        return self._principal.allows("admin") or may_see_query(self._principal, self._state.streams.by_name.get(name))
 
     def _query_name(self, name: str) -> str:
         return repr(name) if self._may_see_query(name) else _HIDDEN

@@ -7,12 +7,14 @@ namespace that it writes rows to) or into its groups. ``erasure.py`` scans both,
 * Other groups lose only the values that equal ``ann``, for example in a ``distinct`` count. Sums stay as they are, because the
   origin of their values is not tracked.
 * Other rows lose such values from the results of the ``list`` aggregate.
+
+This applies only to the fields that hold the record key (``erasing/key_fields.py``), so each field has its own ``ErasedKeys``.
 """
 
 from __future__ import annotations
 
 import re
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from decimal import Decimal
 from typing import Any, Final
 
@@ -23,10 +25,20 @@ from ayder.schemas.decoding import Decode, JsonCodec
 from ayder.schemas.errors import Undecodable
 from ayder.streams.aggregation.json_rows import encode, stored_text_of, text_of
 from ayder.streams.continuous.group_state import key_values_of
+from ayder.streams.continuous.spec import StreamJoin, StreamQuery, key_paths
 from ayder.streams.fields.expressions import MISSING, getter
 
 _KEY_FIELD: Final = re.compile(rb"((?:[^|\\]|\\.)*)(?:\||$)")  # one field of a row's key: "|" separates fields, "\" escapes
 _ESCAPED: Final = re.compile(rb"\\(.)")
+_KEEP_VALUES: Final = frozenset({"distinct", "approx_distinct", "first", "last", "list", "min", "max"})
+
+
+def stored_fields(spec: StreamQuery | StreamJoin) -> list[str]:
+    """Return the paths of the fields whose values a query keeps in its keys and groups. A join's go by their left paths."""
+    if isinstance(spec, StreamJoin):
+        return spec.on.left
+    measured = [measure.field or "" for measure in spec.aggregate.measures if measure.op in _KEEP_VALUES]
+    return [*key_paths(spec), *spec.aggregate.group_by, *measured]
 
 
 class ErasedKeys:
@@ -36,6 +48,14 @@ class ErasedKeys:
         self._by_salt: dict[bytes, set[bytes]] = {}
         for erasure in erasures:
             self._by_salt.setdefault(erasure.salt, set()).update(erasure.digests)
+
+    @classmethod
+    def of_keys(cls, keys: Iterable[bytes]) -> ErasedKeys:
+        salt = b""
+        return cls([Erasure(0, 0, salt, tuple(digest_of(salt, key) for key in keys), ends={})])
+
+    def __bool__(self) -> bool:
+        return bool(self._by_salt)
 
     def matches(self, key: bytes) -> bool:
         return any(digest_of(salt, key) in digests for salt, digests in self._by_salt.items())
@@ -74,13 +94,15 @@ class _KeyFields(msgspec.Struct):
 _decode_key_fields: Final = msgspec.json.Decoder(_KeyFields, float_hook=Decimal).decode
 
 
-def has_erased_key_fields(row: bytes, erased: ErasedKeys) -> bool:
-    """Return whether the row of a group or a join belongs to an erased key."""
+def key_fields_of_row(row: bytes, group_names: Sequence[str]) -> list[Any]:
+    """Return the values of the key fields in the row of a group or a join."""
     try:
         fields = _decode_key_fields(row)
     except (msgspec.MsgspecError, UnicodeDecodeError, RecursionError, ArithmeticError, ValueError):
-        return False  # not written by a query
-    return erased.matches_any((*fields.group.values(), *fields.key_parts))
+        return []  # not written by a query
+    if len(fields.group) == len(group_names):  # in the query's order, even if an old query has spelt their names differently
+        return list(fields.group.values())
+    return fields.key_parts or [fields.group.get(name) for name in group_names]
 
 
 def split_key(key: bytes) -> list[bytes]:
@@ -108,11 +130,11 @@ def fields_of_truncated_key(key: bytes, row: bytes, paths: Sequence[str]) -> lis
     return fields
 
 
-def clean_lists(row: bytes, list_names: Sequence[str], erased: ErasedKeys) -> bytes | None:
+def clean_lists(row: bytes, in_lists: Mapping[str, ErasedKeys]) -> bytes | None:
     """Return a row without the erased keys in the named lists, or ``None`` if it needs no change."""
     record = _decode_row(row)
     shortened = {}
-    for name in list_names:
+    for name, erased in in_lists.items():
         items = record.get(name)
         if isinstance(items, list):
             kept = [item for item in items if not erased.matches_value(item)]
@@ -133,15 +155,15 @@ def _decode_row(row: bytes) -> dict[str, Any]:
 
 
 # -- stored groups --------------------------------------------------------------------------------------------------
-def clean_group(entry: Any, ops: Sequence[str], erased: ErasedKeys) -> Any:
+def clean_group(entry: Any, in_key_fields: Sequence[ErasedKeys], measures: Sequence[tuple[str, ErasedKeys]]) -> Any:
     """Return a stored group without erased values, or ``None`` if the whole group must be deleted.
 
-    ``ops`` names the query's aggregate functions, such as ``["sum", "distinct"]``. The group has an accumulator for each.
+    ``measures`` has each of the query's aggregate functions, such as ``"distinct"``, with the keys to erase from its values.
     """
     key_values, start_ms, end_ms, last_ms, count, accumulators, *rest = entry  # ``rest`` only links to further entries
-    if erased.matches_any(key_values_of(entry)):
+    if any(erased.matches_any([value]) for erased, value in zip(in_key_fields, key_values_of(entry), strict=True)):
         return None
-    cleaned = [clean_accumulator(op, state, erased) for op, state in zip(ops, accumulators, strict=True)]
+    cleaned = [clean_accumulator(op, state, erased) for (op, erased), state in zip(measures, accumulators, strict=True)]
     return (key_values, start_ms, end_ms, last_ms, count, tuple(cleaned), *rest)
 
 

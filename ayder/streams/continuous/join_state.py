@@ -55,13 +55,6 @@ def decode_event(number: int, state: bytes) -> BufferedEvent:
     return BufferedEvent(time_ms, number, side, key, written_key, offset, body, record_key, partition, matched)
 
 
-def keys_of_event(state: bytes) -> tuple[int, list[Any], bytes | None]:
-    """Return a stored event's side, the parts of its join key, and its record key (``None`` if that was not stored)."""
-    side, written_key, _time_ms, offset_and_key, *_ = unpack(state)
-    _offset, record_key = _split_offset_and_key(offset_and_key)
-    return side, key_parts(written_key), record_key
-
-
 def _split_offset_and_key(stored: int | Decimal) -> tuple[int, bytes | None]:
     if isinstance(stored, int):  # release 0.1.0 stored no key
         return stored, None

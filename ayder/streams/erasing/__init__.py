@@ -1,4 +1,15 @@
-"""The part of an erasure that precedes its log command, and needs to know about queries.
+"""Prepares an erasure on the leader: waits for the readers that need a tombstone, and finds the copies of the erased records.
 
-``readers.py`` waits for the readers that need a key's tombstone. ``broker/cleaning/erasure.py`` describes what follows.
+The records with an erased key are *the person's*. Queries, pipelines and queues copy them to other topics and to tables. Read
+``tracing.py`` first, which follows them there.
+
+* ``readers.py`` waits for the readers that have read a key but not its tombstone.
+* ``routes.py`` lists what is made from each topic.
+* ``search.py`` reads records, within a limit.
+* ``key_fields.py`` finds out which fields hold the record key.
+* ``expected_rows.py`` computes the rows that a query has made of given records.
+* ``preparation.py`` stops the writers meanwhile, and carries out the steps that precede the erasure's command.
+
+``broker/cleaning/erasure.py`` describes what happens after the command, and ``continuous/erasure.py`` how a query then cleans its
+own state and table. ADR 0040 gives the reasons.
 """

@@ -182,6 +182,7 @@ async def test_only_an_empty_tombstone_is_skipped_without_an_error():
             client,
             {"key": "a", "json": {"id": 1}},
             {"key": "a", "value": "", "headers": TOMBSTONE},
+            {"key": "a", "value": "null", "headers": TOMBSTONE},
             {"key": "b", "json": {"id": 2}, "headers": TOMBSTONE},
             {"key": "c", "value": "not JSON", "headers": TOMBSTONE},
             {"key": "d", "value": "", "headers": {"note": "ayder-tombstone"}},
@@ -197,11 +198,12 @@ async def test_only_an_empty_tombstone_is_skipped_without_an_error():
         assert (await until_read(client, "j"))["undecodable"] == 4
 
 
-async def test_an_empty_tombstone_that_is_a_valid_message_is_still_a_record():
+async def test_an_empty_tombstone_is_no_record_even_if_it_is_a_valid_message():
     async with running() as client:
         await create(client, PROTO, "proto")
         await send_records(client, {"key": "a", "value": "", "headers": TOMBSTONE})
-        assert (await client.post("/broker/query", {"query": "t"}))["stats"]["matched"] == 1
+        stats = (await client.post("/broker/query", {"query": "t select count()"}))["stats"]
+        assert (stats["matched"], stats["undecodable"]) == (0, 0)
 
 
 # -- times of day -----------------------------------------------------------------------------------------------------

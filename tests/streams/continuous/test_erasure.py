@@ -89,17 +89,17 @@ async def test_erasure_applies_to_a_query_that_is_not_running(client: Client, tm
         assert [(row["key"], row["count"]) for row in await records(client, "counts")] == [("user=bob", 1)]
 
 
-async def test_join_events_are_erased_by_record_key_and_by_join_key(client: Client, tmp_path: Path) -> None:
+async def test_join_events_are_erased_by_their_record_key(client: Client, tmp_path: Path) -> None:
     await produce_keyed(client, "l", ANN, {"k": 1, "n": WHERE, "at": 0})
     await produce_keyed(client, "l", "bob", {"k": 2, "n": "b", "at": 0})
-    await produce_keyed(client, "l", "eve", {"k": ANN, "n": "e", "at": 0})
+    await produce_keyed(client, "l", "eve", {"k": ANN, "n": "e", "at": 0})  # this field is not the record key
     await produce(client, "r", {"k": 9, "at": 0})
     await put(client, "j", {**JOIN, "join": {"type": "inner"}, "into": {"topic": "joined", "kv": "joined"}})
     await until_read(client, "j")
     await erase(client, "l")
     await produce(client, "r", {"k": 1, "n": 1, "at": 1}, {"k": 2, "n": 2, "at": 1}, {"k": "customer-4711-key", "n": 3, "at": 1})
-    await until_read(client, "j", lambda status: status["rows_out"] == 1)
-    assert [(row["key"], row["left"]) for row in await records(client, "joined")] == [("2", {"n": "b"})]
+    await until_read(client, "j", lambda status: status["rows_out"] == 2)
+    assert sorted((row["key"], row["left"]["n"]) for row in await records(client, "joined")) == [("2", "b"), (ANN, "e")]
     assert WHERE.encode() not in b"".join(
         entry.value for entry in client.node.broker.state.kv.page(b"", b"", 1000, 1 << 30).entries
     )
@@ -138,13 +138,13 @@ async def test_pairing_resumes_at_the_right_partner_after_an_erasure(
     monkeypatch.setattr(client.node.broker.proposer, "step", step)
     if erased_topic == "l":
         await erase(client, "l")
-        expected = before + [number for number, name in enumerate(names) if name != ANN and number > before[-1]]
+        expected = [number for number, name in enumerate(names) if name != ANN]
     else:
         await erased(client, (await client.post("/broker/erase", {"keys": ["eve"], "topics": ["r"]}))["id"])
         _, _, _, *paired = unpack(client.node.broker.state.streams.by_name["j"].metadata)
         assert paired == []
         await produce(client, "r", {"k": 1, "at": 0})
-        expected = before + list(range(30))
+        expected = list(range(30))
     with trio.fail_after(30):
         while len(found := [row["left"]["n"] for row in await records(client, "joined")]) < len(expected):
             await trio.sleep(0.02)

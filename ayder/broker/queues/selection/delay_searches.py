@@ -129,7 +129,7 @@ class ErasedDelays(DelaySearch):
             self._erasure_index = known[-1].index
             for uid, records in in_flight.items():
                 if records.floor < (read_to := self._read_to(uid)):
-                    erased_to = max(erasure.ends.get(uid, 0) for erasure in erasures)
+                    erased_to = max(erasure.all_ends.get(uid, 0) for erasure in erasures)
                     self._add(uid, records.floor, min(read_to, erased_to))
         for uid, offset in [(uid, offset) for uid, offset in self._leased if not in_flight[uid].lease_of(offset)]:
             self._leased.remove((uid, offset))

@@ -108,8 +108,6 @@ class Statement:
         self.source = source
         self.references = list(database.topics.values())
         self.tables = list(database.tables.values())
-        self.may_set_key = True
-        """Whether a row may have another key than its record. It is known once the statement is compiled."""
         used_metadata = metadata_names(query="", tree=tree, topic=source)  # the text is needed only if there is no tree
         self.metadata = [name for name in METADATA if name in used_metadata]
         self.needed = field_names(tree)
@@ -130,6 +128,9 @@ class Statement:
         """Whether the value of each row is that of its record, as with ``select *``."""
         self.passes_on_objects = False
         """Whether the rows may contain a nested object of a record, or all its fields. Users then expect none to be missing."""
+        self.may_set_key = False
+        """Whether a row may have another key than its record."""
+        self.may_set_time = False
 
         self._database = database
         self._connection = database.connection
@@ -248,8 +249,12 @@ class Statement:
         # With an explicit ``as _key``, it always does. The same goes for ``_timestamp``.
         settable = [name for name in _SETTABLE if name in assigned or not self._may_be_field(name, types)]
         row = _output_row(columns, settable)
-        has_key_column = "_key" in settable and "_key" in map(str.lower, columns)
-        self.may_set_key = has_key_column and bool("_key" in assigned or self.references or self.tables)
+        # Such a column is the record's own, unless it is assigned or may come from a joined topic or table.
+        setters = {name.lower() for name in columns}.intersection(settable)
+        if not self.references and not self.tables:
+            setters &= assigned
+        self.may_set_key |= "_key" in setters
+        self.may_set_time |= "_timestamp" in setters
 
         # Then wrap it in a subquery that runs for each record of the batch, and sees only that record as the source.
         with_one_record = with_source('position = "record number"')
