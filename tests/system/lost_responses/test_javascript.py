@@ -1,14 +1,20 @@
 """The rows of the JavaScript client."""
 
 import json
+import re
+from itertools import pairwise
 
 import pytest
 
+from ayder.http.once import is_administrative
+from ayder.http.routes import table
+from tests.support.server import Server
 from tests.support.soak import in_soak
 from tests.support.waiting import LONG_LEASE_S
 from tests.system.javascript.programs import HERE
-from tests.system.lost_responses.cell import VALUES
-from tests.system.lost_responses.table import row
+from tests.system.lost_responses.cell import VALUES, Cell
+from tests.system.lost_responses.table import RESPONSE_FAULTS, row
+from tests.system.lost_responses.test_operator_calls import write_when_lost
 
 LEASE = f"const leaseMs = {LONG_LEASE_S * 1000};"
 NO_DEADLINES = f'(await import("{(HERE / "scenario_helpers.mjs").as_uri()}")).stopClock();'
@@ -217,7 +223,7 @@ def test_batches_skip_and_repeat_nothing(cell):
     cell.check_jobs("key")
 
 
-DESTRUCTIVE_REQUESTS = {
+ADMINISTRATIVE_REQUESTS = {
     "delete-topic": ("DELETE", "/broker/topics/NAME", ""),
     "delete-queue": ("DELETE", "/broker/queue/NAME/NAME", ""),
     "purge": ("POST", "/broker/queue/NAME/NAME/purge", ""),
@@ -227,14 +233,49 @@ DESTRUCTIVE_REQUESTS = {
 }
 
 
-@pytest.mark.parametrize("kind", DESTRUCTIVE_REQUESTS)
-@row()
-def test_a_request_that_ignores_its_idempotency_key_is_not_repeated(cell, kind):
+@pytest.mark.parametrize("kind", ADMINISTRATIVE_REQUESTS)
+@row(in_ci=("drop-response", "last"), only="^(?!GET)")
+def test_an_administrative_request_with_a_key_spares_later_work(cell, kind):
+    def write_later():
+        cell.fill("none", ["later"])
+        cell.direct.group(cell.name).seek(cell.name, -1)
+
     cell.fill("none", ["old"])
-    request = json.dumps(DESTRUCTIVE_REQUESTS[kind]).replace("NAME", cell.name)
+    ensure_written = write_when_lost(cell, write_later) if cell.fault in RESPONSE_FAULTS else write_later
+    request = json.dumps(ADMINISTRATIVE_REQUESTS[kind]).replace("NAME", cell.name)
+    cell.js(f"const [method, path, body] = {request}; await bus.request(method, path, {{ body, idempotencyKey: name }});")
+    ensure_written()
+    assert cell.unread() == ["later"]
+    assert cell.queue.info()["ready"] == 1
+
+
+@pytest.mark.slow
+def test_below_level_9_an_administrative_request_is_not_repeated(tmp_path):
+    with Server(tmp_path, cluster__raise_feature_level="manual") as node:
+        node.start()
+        with Cell(node, "drop-response", 0, only="DELETE") as cell:
+            cell.fill()
+            source = """
+                const sending = bus.request("DELETE", `/broker/topics/${name}`, { idempotencyKey: name });
+                await assert.rejects(sending, { outcome: "unknown" });
+            """
+            cell.js(source)
+            assert [request.split()[0] for request in cell.proxy.requests] == ["GET", "DELETE"]
+
+
+@pytest.mark.slow
+def test_the_client_and_the_node_agree_on_which_paths_are_administrative(node):
+    """The client reads the feature level only before an administrative request."""
+    routes = [route for route in table() if not route.read_only and not route.template.startswith(("/admin", "/ha"))]
+    requests = [(route.method, re.sub(r"\{.*?\}", "none", route.template)) for route in routes]
     source = """
-        const sending = bus.request(method, path, { body, idempotencyKey: "ignored" });
-        console.log(await sending.then(() => "done", (error) => error.outcome));
+        for (const [method, path] of requests) {
+          await connect().request(method, path, { body: { reset: true }, idempotencyKey: name }).catch(() => {});
+        }
     """
-    assert cell.js(f"const [method, path, body] = {request};" + source) == ["unknown" if cell.fault else "done"]
-    assert len(cell.proxy.requests) == 1
+    with Cell(node) as cell:
+        cell.js(f"const requests = {json.dumps(requests)};" + source)
+        after_health = [later for earlier, later in pairwise(cell.proxy.requests) if earlier == "GET /health"]
+    assert after_health == [
+        " ".join(request) for request, route in zip(requests, routes, strict=True) if is_administrative(route)
+    ]
