@@ -28,8 +28,8 @@ VARYING = {
 """For the requests that match each pattern, the fields whose values depend on chance, the machine or the release."""
 ADDED = {}
 """The same for fields that the newest release does not have."""
-ADDED_WORDS = [", which a read with own_partition can now miss"]
-"""Parts of messages that the newest release does not have."""
+ADDED_WORDS = ["b'ayder-feature-level': b'9'", ", which a read with own_partition can now miss"]
+"""Parts of messages and headers that the newest release does not have."""
 NEW_REQUESTS = [r"\bretrying\b"]
 """Patterns for the requests that the newest release does not support. They come last in the conversation."""
 
