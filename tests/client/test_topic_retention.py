@@ -4,7 +4,7 @@ import uuid
 
 import pytest
 
-from ayder.client import Invalid, NotFound
+from ayder.client import Conflict, Invalid, NotFound
 
 HOUR = {"ttl_ms": 3_600_000}
 KEEP = {**HOUR, "keep_unfinished": True}
@@ -19,9 +19,8 @@ def topic(ayder):
 @pytest.mark.parametrize(
     ("existing", "wanted", "difference"),
     [
-        (HOUR, KEEP, "keep_unfinished is False, not True"),
         (KEEP, {"keep_unfinished": False}, "keep_unfinished is True, not False"),
-        (HOUR, {"ttl_ms": 0}, "ttl_ms is 3600000, not 0"),
+        (HOUR, {"ttl_ms": 60_000}, "ttl_ms is 3600000, not 60000"),
         (HOUR, {**HOUR, "max_bytes": 1000}, "max_bytes is 0, not 1000"),
         (None, KEEP, "ttl_ms is 0, not 3600000; keep_unfinished is False, not True"),
     ],
@@ -48,6 +47,13 @@ def test_create_is_silent_if_the_given_settings_apply(topic, caplog, existing, w
     topic.create(1, retention=existing)
     topic.create(retention=wanted)
     assert not caplog.messages
+
+
+@pytest.mark.parametrize("wanted", [KEEP, {"ttl_ms": 0}])
+def test_create_fails_if_the_topic_deletes_sooner(topic, wanted):
+    topic.create(1, retention=HOUR)
+    with pytest.raises(Conflict, match="deletes sooner"):
+        topic.create(retention=wanted)
 
 
 def test_set_retention_keeps_the_omitted_settings(topic):

@@ -33,9 +33,11 @@ function redriveForm({ path, reload, signal, hasTasks }) {
   const task = h("input", { placeholder: "any", autocomplete: "off", value: fragment().query.get("task") });
   const reason = h("input", { placeholder: "any", autocomplete: "off" });
   const limit = h("input", { type: "number", min: 1, max: 10_000, value: 1000, required: true });
+  const force = h("input", { type: "checkbox" });
   const taskInput = hasTasks || task.value ? field("Task", task) : null;
+  const forceInput = hasTasks ? null : h("label.switch", {}, force, "Include records whose key has since been deleted");
   return form(
-    [h("div.fields", {}, taskInput, field("Reason prefix", reason), field("Maximum records", limit))],
+    [h("div.fields", {}, taskInput, field("Reason prefix", reason), field("Maximum records", limit)), forceInput],
     "Redrive",
     async (_form, outcome) => {
       const conditions = [
@@ -43,24 +45,27 @@ function redriveForm({ path, reload, signal, hasTasks }) {
         reason.value && { field: "reason", op: "prefix", value: reason.value },
       ].filter(Boolean);
       const filter = conditions.length ? { filter: { all: conditions } } : {};
-      const requestFor = (fields) => ["POST", [...path, "redrive"], { body: JSON.stringify({ ...filter, ...fields }) }];
+      const selection = force.checked ? { ...filter, force: true } : filter;
+      const requestFor = (fields) => ["POST", [...path, "redrive"], { body: JSON.stringify({ ...selection, ...fields }) }];
       const maximum = Number(limit.value);
       if (hasTasks) {
         const chosen = await oldestDeadJobs(path, task.value, reason.value, maximum, signal);
         if (!(await confirmRedrive(path, chosen))) return;
       }
-      let [redriven, failed, mismatches, done, warning] = [0, 0, 0, {}, null];
+      let [redriven, failed, mismatches, skipped, done, warning] = [0, 0, 0, 0, {}, null];
       do {
         done = await call(...requestFor({ limit: maximum - redriven, cursor: done.next_cursor }));
         redriven += done.redriven;
         failed += done.failed ?? 0;
         mismatches += done.schema_mismatches ?? 0;
+        skipped += done.skipped ?? 0;
         warning ??= done.warning;
       } while (done.next_cursor && redriven < maximum && !signal.aborted);
       const text = [
         `${plural(redriven, "record")} sent back to the queue.`,
         failed ? ` ${plural(failed, "record")} could not be moved.` : "",
         mismatches ? ` The topic's schema rejects ${plural(mismatches, "record")}.` : "",
+        skipped ? ` ${plural(skipped, "record")} skipped.` : "",
         warning ? ` Warning: ${warning}.` : "",
         done.more ? " More may remain; redrive again to continue." : "",
       ];

@@ -109,7 +109,7 @@ function newTopic() {
     if (priorities.value) body.priorities = Number(priorities.value);
     const done = await call("POST", ["broker", "topics"], { body });
     const layout = done.priorities ? `${done.priorities} priorities` : plural(done.partitions, "partition");
-    notify(done.created ? `Created ${name.value} with ${layout}.` : `${name.value} already exists.`);
+    notify(done.created ? `Created ${name.value} with ${layout}.` : `${name.value} already exists, and keeps its settings.`);
     location.hash = topicUrl(name.value);
   });
   return h("details.sheet", {}, h("summary.button", {}, "New topic"), sheet);

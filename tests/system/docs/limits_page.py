@@ -209,7 +209,7 @@ TABLES = {
         count("[Webhooks](http/webhooks.md) in each direction", webhook_settings._MAX_HOOKS),
         count("Secrets of a webhook", webhook_settings._MAX_SECRETS),
         count("`key_fields` of a webhook", webhook_settings._MAX_KEY_FIELDS),
-        count("Records that an erasure or a redrive searches for its warning", bounded_search.MAX_RECORDS),
+        count("Records that an erasure or a redrive searches", bounded_search.MAX_RECORDS),
         count("Record keys, and also KV keys, in an [erasure](http/topics.md#erasure)", erase._MAX_KEYS),
         count("Erasures whose status is kept", erasure.MAX_ERASURES),
     ],

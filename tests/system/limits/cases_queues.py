@@ -135,7 +135,7 @@ def purge(api, partitions, group):
 def delete_queue(api, partitions, group):
     queue = new_queue(api, api.shared_topic(partitions, records=1), group)
     receive(api, queue, 1)
-    return Request(queue)
+    return Request(f"{queue}?force=1")
 
 
 @case(f"POST {QUEUE}/pause", f"POST {QUEUE}/resume", partitions=OneOf(1, 1024))

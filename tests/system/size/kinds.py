@@ -523,7 +523,7 @@ class Jobs(Kind):
         await self.wake_a_worker()
 
     async def delete_all(self):
-        await self.api.delete(self.QUEUE)
+        await self.api.delete(f"{self.QUEUE}?force=1")
         await self.api.delete("/broker/topics/dead")
 
     @linear

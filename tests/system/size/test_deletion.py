@@ -94,7 +94,7 @@ class Group(Subject):
 
     async def delete(self):
         for suffix in ("", *(f"-{order}" for order in ORDERS)):
-            await self.api.delete(f"/broker/groups/{self.name}{suffix}")
+            await self.api.delete(f"/broker/groups/{self.name}{suffix}?force=1")
 
 
 class Queue(Subject):
@@ -103,7 +103,7 @@ class Queue(Subject):
 
     async def delete(self):
         for order in ORDERS:
-            await self.api.delete(f"/broker/queue/sales/{self.name}-{order}")
+            await self.api.delete(f"/broker/queue/sales/{self.name}-{order}?force=1")
 
 
 class Query(Subject):
@@ -149,7 +149,7 @@ class Webhook(Subject):
     async def delete(self):
         self._configure()
         await until(lambda: not any(member.served.webhooks._deliveries for member in self._cluster.running.values()))
-        await self.api.delete(f"/broker/queue/sales/{self.name}")
+        await self.api.delete(f"/broker/queue/sales/{self.name}?force=1")
 
 
 def count_by_class(objects, packages):

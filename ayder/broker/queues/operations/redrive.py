@@ -8,6 +8,9 @@ after it began, resume from a cursor, and merge the partitions in the order in w
 
 The dead-letter topic may also have ordinary queues, such as an SQS client's. By default, a dead letter that one of those has
 acknowledged is left out.
+
+A request first *selects* its dead letters, and then moves them in batches. For a queue that keeps each key's records in order, it
+searches the topic in between, and skips those whose key has been deleted (``deleted_keys.py``). They remain dead letters.
 """
 
 from __future__ import annotations
@@ -36,6 +39,7 @@ from ayder.broker.queues.dead_lettering.dead_letters import (
 )
 from ayder.broker.queues.dispatcher import Dispatcher
 from ayder.broker.queues.last_attempts import submit_and_wait
+from ayder.broker.queues.operations.deleted_keys import DeletedKeys, Original
 from ayder.broker.queues.operations.redrive_order import Order, RedrivenKeys
 from ayder.broker.reading.record_reader import Fetcher
 from ayder.broker.state.in_flight import FINISHED
@@ -48,7 +52,7 @@ from ayder.broker.writing.request_keys import begin
 from ayder.model.errors import AyderError, ErrorCode
 from ayder.model.queue_ops import QueueOp, QueueOpKind, coalesced
 
-_MAX_SKIPPED: Final = 100_000
+_MAX_PASSED_OVER: Final = 100_000
 """Number of records that one request reads without selecting any, before it returns a cursor."""
 _BATCH_RECORDS: Final = 250
 """Small, because a batch is processed without yielding to the event loop."""
@@ -82,6 +86,8 @@ class RedriveOptions:
     """Mark them as handled without copying them."""
     include_acknowledged: bool = False
     """Also select those that a queue on the dead-letter topic has finished."""
+    force: bool = False
+    """Also move those whose key has a later tombstone."""
     discard_with: Callable[[Queue, Sequence[LeasedRecord]], Awaitable[None]] | None = None
     """Replaces the last step of a discard. It gets the progress queue and the leased dead letters, and may leave some pending."""
     listed: Sequence[Position] | None = None
@@ -100,6 +106,8 @@ class RedriveResult:
     """Number of selected dead letters that could not be moved. They stay available to a later redrive."""
     schema_mismatches: int = 0
     """How many of ``failed`` the topic's schema rejects."""
+    skipped: int = 0
+    """Number of selected dead letters that were left, because their key has a later tombstone."""
     cursor: RedriveCursor | None = None
     """Where to continue, or ``None`` if the redrive is complete."""
     order: Order = Order.KEPT
@@ -116,6 +124,7 @@ class _Selected(NamedTuple):
     size: int
     is_rejected: bool
     """Whether the topic's schema rejects it."""
+    original: Original | None
 
 
 async def redrive(
@@ -148,16 +157,29 @@ async def redrive(
     group = redrive_group(queue.group)
     progress = coordinator.find(dead, group) or await coordinator.open(dead, group)
     dispatcher = coordinator.dispatcher(progress, dead)
-    is_ordered = queue.settings.order != "none" or queue.is_for_consumers
-    moved_keys = RedrivenKeys(queue, topic, dead) if is_ordered and not options.discard else None
+    index = coordinator.dead_letters
     request = _Redrive(
-        state, fetcher, coordinator.writer, coordinator.dead_letters, dispatcher, queue.group, topic, progress, dead, chosen,
-        cursor, options, moved_keys,
-    )  # fmt: skip
+        state, fetcher, coordinator.writer, index, dispatcher, queue.group, topic, progress, dead, chosen, cursor, options
+    )
+    checks_keys = (queue.settings.order != "none" or queue.is_for_consumers) and not options.discard
+    moved_keys = RedrivenKeys(queue, topic, dead)
+    result = request.result
+
     async with dispatcher.redrive_lock:  # concurrent redrives would take each other's leases
-        result = await request.run(limit)
-    if moved_keys is not None:
-        result.order = await moved_keys.check(fetcher, coordinator.dead_letters)
+        selected = await request.select(limit)
+        if checks_keys and not options.force:
+            originals = [letter.original for letter in selected if letter.original is not None]
+            search = DeletedKeys(fetcher, index, queue, topic, dead)
+            deleted = await search.find(originals, include_acknowledged=options.include_acknowledged)
+            result.skipped = sum(letter.original in deleted for letter in selected)
+            selected = [letter for letter in selected if letter.original not in deleted]
+        moved = await request.move(selected)
+
+    if checks_keys:
+        for letter in moved:
+            if letter.original is not None:
+                moved_keys.add(letter.original)
+        result.order = await moved_keys.check(fetcher, index)
     return result
 
 
@@ -178,7 +200,6 @@ class _Redrive:
     _chosen: Callable[[LeasedRecord], bool]
     _cursor: RedriveCursor
     _options: RedriveOptions
-    _moved_keys: RedrivenKeys | None
 
     def __attrs_post_init__(self) -> None:
         ranges = self._cursor.ranges
@@ -186,30 +207,44 @@ class _Redrive:
         self._ends = [end for _, end in ranges]
         self._selected = [deque[_Selected]() for _ in ranges]
         self._page_records = min(_BATCH_RECORDS, max(_MIN_PAGE_RECORDS, _MAX_BUFFERED // max(1, len(ranges))))
-        self._skipped = 0
+        self._passed_over = 0
         self._time_slice = TimeSlice()
-        self._result = RedriveResult()
+        self.result = RedriveResult()
 
-    async def run(self, limit: int) -> RedriveResult:
-        result = self._result
-        while await self._read_ahead() and result.redriven + result.failed < limit and any(self._selected):
-            if batch := self._next_batch(min(_BATCH_RECORDS, limit - result.redriven - result.failed)):
-                await self._move(batch)
-            else:
-                self._selected[min(selected[0] for selected in self._selected if selected).partition].popleft()
-                result.failed += 1
-                result.schema_mismatches += 1
-                await trio.lowlevel.checkpoint()
+    async def select(self, limit: int) -> list[_Selected]:
+        """Return the oldest dead letters to move, at most ``limit``, and set the result's cursor to the rest."""
+        taken: dict[Position, _Selected] = {}  # by position, because ``_track`` may have records read again
+        while await self._read_ahead() and len(taken) < limit and any(self._selected):
+            for selected in self._oldest(min(_BATCH_RECORDS, limit - len(taken))):
+                taken[Position(selected.partition, selected.offset)] = self._selected[selected.partition].popleft()
+            await self._time_slice.next_if_over()
         starts = [selected[0].offset if selected else at for selected, at in zip(self._selected, self._read_to, strict=True)]
         if starts != self._ends:
-            result.cursor = RedriveCursor(self._dead.topic_id, list(zip(starts, self._ends, strict=True)))
-        return result
+            self.result.cursor = RedriveCursor(self._dead.topic_id, list(zip(starts, self._ends, strict=True)))
+        return list(taken.values())
+
+    async def move(self, letters: Sequence[_Selected]) -> list[_Selected]:
+        """Move or discard dead letters in order, count them in the result, and return those that are done."""
+        done = list[_Selected]()
+        at = 0
+        while at < len(letters):
+            if batch := _leading_batch(letters[at : at + _BATCH_RECORDS]):
+                moved = await self._move(batch)
+                done += batch[:moved]
+                self.result.redriven += moved
+                at += min(moved + 1, len(batch))
+            else:
+                self.result.failed += 1
+                self.result.schema_mismatches += 1
+                at += 1
+                await trio.lowlevel.checkpoint()
+        return done
 
     async def _read_ahead(self) -> bool:
         """Find the next dead letter to move in every partition. Return ``False`` if this request has read enough."""
         for number in range(len(self._selected)):
             while self._needs_page(number):
-                if self._skipped >= _MAX_SKIPPED:
+                if self._passed_over >= _MAX_PASSED_OVER:
                     return False
                 if self._options.listed is None or not await self._track_from_index(number):
                     await self._read_page(number)
@@ -266,7 +301,7 @@ class _Redrive:
         for letter, log_time_ms in zip(leased_records(page, 0), log_times, strict=True):
             if letter.offset >= end or records.refusal(letter.offset, 0) == FINISHED:
                 continue
-            self._result.looked_at += 1
+            self.result.looked_at += 1
             origin = letter.origin
             if letter.offset >= records.frontier:
                 unread.append(letter.offset)
@@ -279,11 +314,12 @@ class _Redrive:
                 is_rejected = not (
                     self._options.discard or await self._writer.count_accepted(self._progress, [letter], self._topic)
                 )
+                original = Original.of(letter, self._topic, self._dead)
                 self._selected[number].append(
-                    _Selected(log_time_ms, letter.number(OFFSET), number, letter.offset, size, is_rejected)
+                    _Selected(log_time_ms, letter.number(OFFSET), number, letter.offset, size, is_rejected, original)
                 )
         if not self._selected[number]:
-            self._skipped += page.count
+            self._passed_over += page.count
         await self._track(number, unread, kept)
 
     def _is_available(self, number: int, offset: int) -> bool:
@@ -317,7 +353,7 @@ class _Redrive:
             # Retention or a group reset moved the progress queue meanwhile, so read these records again.
             self._selected[number].clear()
             self._read_to[number] = self._progress.in_flight[self._dead.partitions[number].uid].floor
-            self._skipped += len(unread)
+            self._passed_over += len(unread)
 
     async def _submit(self, ops: Sequence[QueueOp]) -> Sequence[object]:
         if self._progress.settings.order != "none":
@@ -330,26 +366,19 @@ class _Redrive:
             return await submit_and_wait(self._dispatcher, ops, purpose)
         raise AssertionError("nothing cancels the shielded scope")
 
-    def _next_batch(self, limit: int) -> list[_Selected]:
-        """Return the oldest dead letters read so far, up to the first that the topic's schema rejects.
-
-        Also stop when a partition runs out, as its unread ones may be next oldest.
-        """
-        batch = list[_Selected]()
-        size = 0
+    def _oldest(self, limit: int) -> list[_Selected]:
+        """Return the oldest dead letters read so far. Stop when a partition runs out, as its unread ones may be next oldest."""
+        oldest = list[_Selected]()
         for selected in heapq.merge(*filter(None, self._selected)):
-            if selected.is_rejected:
-                break
-            batch.append(selected)
-            size += selected.size
+            oldest.append(selected)
             number = selected.partition
             is_last_known = selected is self._selected[number][-1] and self._read_to[number] < self._ends[number]
-            if is_last_known or len(batch) == limit or size >= _BATCH_BYTES:
+            if is_last_known or len(oldest) == limit:
                 break
-        return batch
+        return oldest
 
-    async def _move(self, batch: Sequence[_Selected]) -> None:
-        """Move a batch, stopping at the first dead letter that cannot be moved. That one is not selected again."""
+    async def _move(self, batch: Sequence[_Selected]) -> int:
+        """Move a batch up to the first dead letter that cannot be moved, and return how many were."""
         letters = await self._lease(batch)
         leading = list[LeasedRecord]()
         is_deleted = False
@@ -360,17 +389,13 @@ class _Redrive:
                 break
             leading.append(letter)
         moved = await self._finish(leading) if leading else 0
-        self._result.redriven += moved
-        if self._moved_keys is not None:
-            self._moved_keys.add(leading[:moved])
         if moved < len(leading) or (moved < len(batch) and not is_deleted):
-            self._result.failed += 1
-        for selected in batch[: moved + 1]:
-            self._selected[selected.partition].popleft()
+            self.result.failed += 1
+        return moved
 
     async def _finish(self, letters: Sequence[LeasedRecord]) -> int:
         """Move or discard leased dead letters, and return how many of the leading ones are done."""
-        if not self._result.redriven:  # from here on, a repetition would exceed the limit, or reach newer dead letters
+        if not self.result.redriven:  # from here on, a repetition would exceed the limit, or reach newer dead letters
             begin()
         if not self._options.discard:
             return await self._writer.move_to_origin(self._progress, letters, self._topic, self._group)
@@ -401,3 +426,15 @@ class _Redrive:
                         letters[letter.partition, letter.offset] = letter
                 at = page.next_offset
         return letters
+
+
+def _leading_batch(letters: Sequence[_Selected]) -> list[_Selected]:
+    """Return the first dead letters that fit in one write, up to the first that the topic's schema rejects."""
+    batch = list[_Selected]()
+    size = 0
+    for selected in letters:
+        if selected.is_rejected or size >= _BATCH_BYTES:
+            break
+        batch.append(selected)
+        size += selected.size
+    return batch

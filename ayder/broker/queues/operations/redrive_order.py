@@ -1,20 +1,19 @@
 """Checks whether a redrive has put records behind newer ones of their key, which an ordered queue otherwise never does.
 
 A redriven record is a copy at the end of its partition. A worker that applies each record, to keep a copy of a table, would then
-overwrite a newer row or bring back a deleted one. The order is intact if each newer record of the key was redriven by the same
-request, or is still a dead letter.
+overwrite a newer row. (``deleted_keys.py`` keeps it from bringing back a deleted one.) The order is intact if each newer record
+of the key was redriven by the same request, or is still a dead letter.
 """
 
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Iterable
 from enum import Enum, auto
 from functools import partial
 from typing import Final
 
 from ayder.broker.queues.dead_lettering.dead_letter_index import DeadLetterIndex, Position
-from ayder.broker.queues.dead_lettering.dead_letters import OFFSET, PARTITION, LeasedRecord
+from ayder.broker.queues.operations.deleted_keys import Original
 from ayder.broker.reading.bounded_search import BoundedSearch
 from ayder.broker.reading.record_reader import Fetcher, Slice
 from ayder.broker.state.queues import Queue
@@ -47,20 +46,12 @@ class RedrivenKeys:
         self._moved = set[Position]()
         self._newer = set[Position]()
 
-    def add(self, letters: Iterable[LeasedRecord]) -> None:
-        for letter in letters:
-            if not (letter.key and letter.came_from(self._topic, self._dead)):
-                continue
-            original = Position(letter.number(PARTITION), letter.number(OFFSET))
-            self._moved.add(original)
-            self._search_from(original.partition, letter.key, original.offset + 1)
-            if self._topic.growths and (current := self._topic.default_partition(letter.key)) != original.partition:
-                self._search_from(current, letter.key, 0)  # the key has moved to another partition since
-
-    def _search_from(self, number: int, key: bytes, offset: int) -> None:
-        if number < len(self._ends):
-            offsets = self._newer_from[number]
-            offsets[key] = min(offset, offsets.get(key, offset))
+    def add(self, original: Original) -> None:
+        self._moved.add(original.position)
+        for number, offset in original.later_from(self._topic):
+            if number < len(self._ends):
+                offsets = self._newer_from[number]
+                offsets[original.key] = min(offset, offsets.get(original.key, offset))
 
     async def check(self, fetcher: Fetcher, index: DeadLetterIndex) -> Order:
         search = BoundedSearch(fetcher)

@@ -96,3 +96,13 @@ async def test_the_error_names_the_record(way, field, index):
     async with running() as client:
         await client.post("/broker/topics", {"name": "t", "retention": {"ttl_ms": HOUR_MS}})
         assert (await send(client, way, HOUR_MS)).json()[field] == index
+
+
+async def test_a_schedule_whose_records_would_be_deleted_first_is_rejected():
+    schedule = {"topic": "t", "value": "x", "cron": "@yearly", "headers": {AFTER: str(HOUR_MS)}}
+    async with running() as client:
+        await client.post("/broker/retention", {"topic": "*", "ttl_ms": MINUTE_MS})
+        assert (await client.call("PUT", "/schedules/s", schedule, ok=400)).json()["parameter"] == "delay"
+        await client.get(TOPIC, ok=404)
+        await client.post("/broker/topics", {"name": "t", "retention": {"keep_unfinished": True}})
+        await client.call("PUT", "/schedules/s", schedule, ok=200)

@@ -47,7 +47,7 @@ async def test_a_redrive_ends_although_its_records_fail_again():
 
 @pytest.mark.slow
 async def test_a_filter_reaches_the_last_dead_letter_and_leaves_the_others(monkeypatch):
-    monkeypatch.setattr(redrive, "_MAX_SKIPPED", 200)
+    monkeypatch.setattr(redrive, "_MAX_PASSED_OVER", 200)
     async with running() as client:
         await create(client)
         await client.produce("t", *[b"x"] * 700)

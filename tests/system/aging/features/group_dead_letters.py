@@ -1,6 +1,9 @@
 """A group whose consumer gives up on records, and an operator who redrives or discards them, trims the topic and drops it."""
 
-from tests.system.aging.application import Feature
+import pytest
+
+from ayder.client import Conflict, Invalid
+from tests.system.aging.application import HOUR_MS, Feature
 
 TOPIC = "claims"
 DEAD = "claims.dead"
@@ -31,6 +34,8 @@ class GroupDeadLetters(Feature):
             self.work: 3,
             self.redrive: 1,
             self.discard: 0.5,
+            self.redrive_a_deleted_key: 0.5,
+            self.ask_for_more_than_a_topic_keeps: 0.3,
             self.trim: 0.4,
             self.start_again: 0.3,
             self.check: 1,
@@ -48,9 +53,11 @@ class GroupDeadLetters(Feature):
         self.values += values
 
     async def work(self):
-        """Give up on one of the next records, and send that twice, as after a lost response."""
         await self.produce()
-        offset = self.random.randrange(self.next_offset, len(self.values))
+        await self.give_up_on(self.random.randrange(self.next_offset, len(self.values)))
+
+    async def give_up_on(self, offset):
+        """Send the transaction twice, as after a lost response."""
         failure = {"attempts": 3, "reason": f"cannot assess {self.values[offset]}"}
         commit = {"topic": TOPIC, "group": GROUP, "partition": 0, "offset": offset, "dead_letter": failure}
         await self.app.nodes.settle()
@@ -75,6 +82,27 @@ class GroupDeadLetters(Feature):
 
     async def discard(self):
         await self.take_one("discard")
+
+    async def redrive_a_deleted_key(self):
+        topic = self.client.topic(TOPIC)
+        key = f"claimant {next(self.app.numbers)}"
+        offset = (await topic.send("withdrawn", key=key)).offset
+        await topic.send("", key=key, tombstone=True)
+        self.values += ["withdrawn", ""]
+        await self.give_up_on(offset)
+        jobs = {"jobs": [{"partition": 0, "offset": offset}]}
+        assert (await self.api("POST", f"{QUEUE}/redrive", jobs))["skipped"] == 1
+        assert (await self.api("POST", f"{QUEUE}/redrive", {**jobs, "force": True}))["redriven"] == 1
+        self.values.append(self.pending.pop(offset))
+
+    async def ask_for_more_than_a_topic_keeps(self):
+        topic = self.client.topic("claims.recent")
+        await topic.create(1, retention={"ttl_ms": HOUR_MS})
+        with pytest.raises(Conflict):
+            await topic.create(1, retention={"ttl_ms": 2 * HOUR_MS})
+        with pytest.raises(Invalid):
+            await topic.send("reminder", delay=7200)
+        await topic.delete()
 
     async def trim(self):
         self.log_start = self.random.randint(self.log_start, len(self.values))
