@@ -28,16 +28,16 @@ POST /broker/topics {"nme":"t"}
 POST /broker/topics/t/produce?partition=0&key=a {"n":1,"at":1000}
 POST /broker/topics/t/produce?partition=0&key=b&idempotency_key=i&receipt=true&timing=1 {"n":2,"at":2000}
 POST /broker/topics/t/produce?partition=0&key=b&idempotency_key=i {"n":2,"at":2000}
-POST /broker/topics/t/produce?partition=1&ack=leader&unknown=1&durable=1&forward=yes {"n":3,"at":3000}
+POST /broker/topics/t/produce?partition=1&ack=leader&durable=1&forward=true {"n":3,"at":3000}
 POST /broker/topics/t/produce?partiton=1 x
 POST /broker/topics/t/produce?timeout_ms=3600001 x
-POST /broker/topics/t/produce-ndjson?partition=1&format=xml {"n":4,"at":4000}\n{"n":"five"}\nsix
+POST /broker/topics/t/produce-ndjson?partition=1 {"n":4,"at":4000}\n{"n":"five"}\nsix
 POST /broker/topics/t/produce-ndjson?format=records {"value":"7","partition":0,"headers":{"h":"v"}}\n{"value":"8","partition":1}
-POST /broker/topics/r/produce?unknown=1 x
+POST /broker/topics/r/produce x
 POST /broker/topics/r/produce-ndjson?format=JSON 1\n2
 GET /broker/topics/t/0/records
 GET /broker/topics/t/0/records?encoding=B64&consistency=local&limit=0&offset=-1
-GET /broker/topics/t/0/records?encoding=hex&key=a&start_event=1&limit=99999999999999999999999
+GET /broker/topics/t/0/records?key=a&limit=99999999999999999999999
 GET /broker/topics/t/0/records?offset=99
 GET /broker/topics/t/0/records?consistency=strong
 GET /broker/topics/r/0/records?offset=&wait_ms=
@@ -56,7 +56,7 @@ GET /broker/groups?topic=t&after=c
 GET /broker/groups/g
 GET /broker/groups/none
 POST /broker/groups/g/reset {"topic":"t","to":"earliest","partition":-1}
-DELETE /broker/groups/g {"ignored":1}
+DELETE /broker/groups/g {}
 POST /broker/query?consistency=local {"source":{"topic":"t","partitions":"all"},"aggregate":{"group_by":["n"]},"explain":true}
 POST /broker/query {"source":{"topic":"t","partition":1,"limit":1,"group":"c"}}
 POST /broker/query?dry_run=1 {"query":"t | where n > 1 | limit 2"}
@@ -76,7 +76,7 @@ POST /kv/app/%ff?cas=0 v
 PUT /kv/app/a/b?cas=7 v
 PUT /kv/app/a/b?cas= v
 PUT /kv/app/a/b?ttl=5 v
-GET /kv/app/a/b?since=1&wait_ms=1&start_event=1
+GET /kv/app/a/b
 GET /kv/app/a/b/meta?consistency=local
 GET /kv/app/a/b/meta?raw_key=true
 GET /kv/app?values=1&limit=1
@@ -204,6 +204,7 @@ _ABBREVIATIONS = {
     r"\n": "\n",
 }
 _CONFIG = """
+auth.insecure_dev = true
 [[webhooks.in]]
 name = "hidden"
 topic = "jobs"

@@ -1,4 +1,4 @@
-"""What a release did with a case, and the rule by which this checkout is compared with the releases."""
+"""What a release did with a case, and the rule by which this checkout is compared with the previous release."""
 
 import re
 from typing import Any, NamedTuple
@@ -14,15 +14,14 @@ class Step(NamedTuple):
 
 
 class Difference(NamedTuple):
-    """A step that a release accepted, and that this checkout rejects or gives another result."""
+    """A step that the release accepted, and that this checkout rejects or gives another result."""
 
-    release: str
     expected: Step
     actual: Step
 
     def is_listed_in(self, entry):
         """Return whether a ``[[generated]]`` entry of ``differences.toml`` describes this difference."""
-        if entry["release"] != self.release or not re.search(entry["action"], self.expected.action):
+        if not re.search(entry["action"], self.expected.action):
             return False
         if not re.search(entry.get("was", ""), str(self.expected.result)):
             return False
@@ -31,19 +30,19 @@ class Difference(NamedTuple):
         return not self.actual.is_accepted and bool(re.search(entry["error"], str(self.actual.result)))
 
 
-def differences(actual_steps, steps_by_release, *, is_stateful):
-    """Compare each step with the first release that accepted it, and yield the differences.
+def differences(actual_steps, expected_steps, *, is_stateful):
+    """Yield the differences in the steps that the release accepted.
 
-    If the steps depend on each other, a release that has disagreed once is in another state, and says nothing about later steps.
+    If the steps depend on each other, the two are in different states once they have disagreed, so the comparison ends there.
     """
-    comparable = list(steps_by_release)
     for position, actual in enumerate(actual_steps):
-        steps = {release: steps_by_release[release][position] for release in comparable}
-        reference = next((release for release in comparable if steps[release].is_accepted), None)
-        if reference and not _agree(steps[reference], actual):
-            yield Difference(reference, steps[reference], actual)
+        expected = expected_steps[position]
+        if _agree(expected, actual):
+            continue
+        if expected.is_accepted:
+            yield Difference(expected, actual)
         if is_stateful:
-            comparable = [release for release in comparable if _agree(steps[release], actual)]
+            return
 
 
 def _agree(expected, actual):

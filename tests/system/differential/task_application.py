@@ -1,4 +1,4 @@
-"""An application that uses only the task API of 0.7.0, and a way to run it in a process of any release."""
+"""An application of tasks, and a way to run it in a process of the previous release or of this checkout."""
 
 import json
 import os

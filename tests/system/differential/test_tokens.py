@@ -18,18 +18,11 @@ TOKENS = [
     "produce:red-*", "consume:red-*", DATA, f"{DATA},admin", f"{DATA},schemas:read", f"{DATA},schemas:write",
 ]  # fmt: skip
 ANONYMOUS = ["read:red-*", "admin", f"{DATA},schemas:read"]
-ADDED = re.compile(r"""/broker/groups/[^/]+/(start|topics/)|["'](attempts|late)["']""")
-"""Matches the requests that use a route, parameter or field that the newest release does not have."""
-
-
-def known_to_release(requests):
-    return [request for request in requests if not ADDED.search(repr(request))]
 
 
 def all_requests():
     routes = sorted(PROTECTED, key=lambda route: (route.method == "DELETE", route.template == "/broker/topics/{topic}"))
     valid = [request for route in routes for team in TEAMS for request in two_teams.requests_of(route, team)]
-    valid = known_to_release(valid)
     malformed = [(method, target, b"{") for method, target, body in valid if body]
     misnamed = [(method, target.replace("blue-", "%20"), body) for method, target, body in valid if "blue-" in target]
     return [*malformed, *misnamed, *two_teams.FOR_ALL_TOPICS, *valid]
@@ -44,7 +37,7 @@ def all_sqs_requests():
 
 def all_cases():
     shared = {
-        "setup": [request for team in TEAMS for request in known_to_release(two_teams.setup_requests(team))],
+        "setup": [request for team in TEAMS for request in two_teams.setup_requests(team)],
         "sqs_setup": [fields for team in TEAMS for fields in two_teams.sqs_setup_requests(team)],
         "requests": all_requests(),
         "sqs_requests": all_sqs_requests(),

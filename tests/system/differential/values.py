@@ -187,7 +187,7 @@ def _read(action, record, instance):
 
 
 def _with_both_names(by_name, by_alias):
-    """Return a model's JSON as 0.5.0 stored it."""
+    """Return a model's JSON with each field under its name and its alias, as old records in a topic may have it."""
     if isinstance(by_name, list):
         return list(map(_with_both_names, by_name, by_alias))
     if not isinstance(by_name, dict):
