@@ -215,12 +215,13 @@ def enum(*symbols):
     ],
 )
 @pytest.mark.slow
-async def test_a_compatible_version_that_changes_stored_values_gets_a_warning(versions, expected):
+async def test_an_accepted_version_that_changes_stored_values_gets_a_warning(versions, expected):
     warnings = []
     async with running() as client:
         for version in versions:
             if isinstance(version, str):
-                response = await register(client, "s", f'syntax = "proto3"; message M {{ {version} }}', kind="proto")
+                text = f'syntax = "proto3"; message M {{ {version} }}'
+                response = await register(client, "s", text, kind="proto", compatibility="none")
             else:
                 schema = {"type": "record", "name": "R", "fields": [{"name": "a", "type": "int", **version}]}
                 response = await register(client, "s", json.dumps(schema))

@@ -47,15 +47,15 @@ def nested_loop_join(
     """Yield the offsets of the left and right record of each row, in the documented order."""
     lefts, rights = (
         [
-            (time_ms if value["at"] is None else value["at"], offset, key)
+            (time_ms if value["at"] is None else value["at"], offset, key_of(value, ["k"]))
             for offset, (time_ms, value) in enumerate(log)
-            if (key := key_of(value, ["k"]))
         ]
         for log in (left, right)
     )
 
     def is_pair(one: Any, other: Any) -> bool:
-        return one[2] == other[2] and abs(one[0] - other[0]) <= size and not (once and other[:2] < one[:2])
+        has_same_key = one[2] is not None and one[2] == other[2]
+        return has_same_key and abs(one[0] - other[0]) <= size and not (once and other[:2] < one[:2])
 
     if kind != "right":
         for event in lefts:
