@@ -1,7 +1,8 @@
-"""Archives of release 0.2.0 can be restored and continued, and that release can restore a continued one."""
+"""Archives of earlier releases can be restored and continued. ``write_fixture.py`` wrote those in ``fixtures``."""
 
 from __future__ import annotations
 
+import shutil
 import subprocess
 import sys
 from pathlib import Path
@@ -12,7 +13,11 @@ import trio
 pytest.importorskip("obstore", reason="the libraries of the extra `archive` are not installed")
 
 from ayder.model.errors import CorruptLog
-from tests.support.archiving import archiving, command, restored, values_in, written
+from ayder.model.levels import FLOOR_LEVEL
+from tests.archive.write_fixture import FIXTURES, RECORDS
+from tests.support.in_process import AT_LEVEL_0
+from tests.support.lives import keys_of, node_on_disk
+from tests.support.archiving import archiving, command, records, restored, values_in, written
 from tests.support.releases import released_source
 
 KEY = "ab" * 32
@@ -39,8 +44,22 @@ trio.run(main, pathlib.Path(sys.argv[1]), sys.argv[2])
 """
 
 
+@pytest.mark.sampled
+@pytest.mark.parametrize("release", sorted(path.name for path in FIXTURES.iterdir()))
+async def test_a_restored_archive_is_whole_and_its_first_write_reaches_the_floor(release, tmp_path):
+    shutil.copytree(FIXTURES / release, tmp_path / "archive")
+    data = restored(tmp_path / "archive", tmp_path / "data")
+    async with node_on_disk(data, storage__pause_expiry=True, **AT_LEVEL_0) as client:
+        assert await records(client) == RECORDS
+        assert keys_of(client).get("app", b"key").value == b"value"
+        await client.post("/broker/topics/t/produce?idempotency_key=first", b"three")
+        assert client.node.broker.state.level == FLOOR_LEVEL
+    async with node_on_disk(data, storage__pause_expiry=True) as client:
+        assert await records(client) == [*RECORDS, "three"]
+
+
 @pytest.mark.slow
-async def test_an_archive_of_the_previous_release_whose_key_was_set_later(tmp_path: Path) -> None:
+async def test_an_archive_of_0_2_0_whose_key_was_set_later(tmp_path: Path) -> None:
     (source := tmp_path / "old").mkdir()
     released_source("0.2.0", source, ("ayder", "tests"))
 
@@ -59,5 +78,4 @@ async def test_an_archive_of_the_previous_release_whose_key_was_set_later(tmp_pa
     async with archiving(tmp_path / "a", archive__encryption_key=KEY) as client:
         await written(client, b"three")
     assert command(tmp_path, "c", *key) == 0
-    await old("-m", "ayder", "restore", f"file://{archive}", "--data", str(tmp_path / "d"), *key)
-    assert await values_in(tmp_path / "c") == await values_in(tmp_path / "d") == ["one", "two", "three"]
+    assert await values_in(tmp_path / "c") == ["one", "two", "three"]

@@ -2,8 +2,6 @@
 
 ``TEST_PROGRESS=FILE`` turns it on. The outcome of each test is appended to that file, and the tests that have passed before are
 left out. No test starts after the Unix time ``TEST_STOP_AT``. ``make soak`` sets both variables.
-
-``tests.system.previous_release`` copies this module into another tree, so it cannot import other test modules.
 """
 
 import os
@@ -28,10 +26,6 @@ class Progress:
         """Also remove the variables, because some tests start a pytest of their own."""
         name = os.environ.pop("TEST_PROGRESS", None)
         return cls(Path(name) if name else None, float(os.environ.pop("TEST_STOP_AT", "inf")))
-
-    def of_part(self, name):
-        """Return the separate progress of a part of the work, whose tests may have the same names as those of another."""
-        return Progress(self.path and self.path.with_name(f"{self.path.name}.{name}"), self.stop_at)
 
     def environment(self):
         return {"TEST_PROGRESS": str(self.path), "TEST_STOP_AT": str(self.stop_at)} if self.path else {}

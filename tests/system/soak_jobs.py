@@ -4,7 +4,7 @@ from typing import NamedTuple
 
 from tests.system.other_python import supported_versions
 
-RESUMING_PROGRAMS = ("pytest", "tests.system.damage", "tests.system.other_python", "tests.system.previous_release")
+RESUMING_PROGRAMS = ("pytest", "tests.system.damage", "tests.system.other_python")
 """The programs that use ``tests/support/resuming.py``."""
 
 
@@ -95,7 +95,6 @@ WHOLE_NODES = (
     Search("the cases that CI leaves out", f"{PYTEST} --numprocesses 4 {EXTRA_CASES}", 0, more_examples=False, covers=EVERYTHING),
     Search("a plain user with an archive", "tests.system.plain_user archive", 0, covers=EVERYTHING),
     Search("a plain user with the sdist", "tests.system.plain_user sdist", 0, covers=EVERYTHING),
-    Search("the previous release's own tests", "tests.system.previous_release", 0, covers=PACKAGE),
     Search("the image, built and started", f"{PYTEST} -m soak {IMAGE}", 0, covers=EVERYTHING),
     Search("the single executable", f"{PYTEST} -m soak {EXECUTABLE}", 0, covers=EVERYTHING),
     Search(

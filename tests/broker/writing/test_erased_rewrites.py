@@ -23,7 +23,7 @@ from tests.broker.segmented_node import node_on_disk
 from tests.streams.stream_requests import COUNT, put
 from tests.support.clocks import Clocks
 from tests.support.erasure import KEY, VALUE, erased, holding
-from tests.support.in_process import BELOW_LEVEL_3, running
+from tests.support.in_process import AT_LEVEL_0, running
 from tests.support.sqs import Sqs
 from tests.support.three_nodes import end_wait_for_copies, name_of, three_nodes, withhold_copies
 from tests.support.waiters import Waiter
@@ -207,7 +207,7 @@ async def test_lookups_end_once_the_keys_from_before_the_erasure_are_forgotten(t
     monkeypatch.setattr(retries, "_LOOKUPS_PER_CHECK", 2)
     lookups, find = [], IdempotencyWindow.find
     monkeypatch.setattr(IdempotencyWindow, "find", lambda *arguments: lookups.append(1) or find(*arguments))
-    async with node_on_disk(tmp_path, **BELOW_LEVEL_3) as client:  # a window has five keys
+    async with node_on_disk(tmp_path, **AT_LEVEL_0) as client:  # a window has five keys
 
         async def lookups_of(idempotency_key):
             lookups.clear()

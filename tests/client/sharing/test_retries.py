@@ -359,7 +359,7 @@ async def test_a_partition_waits_while_its_dead_letter_cannot_be_written(caplog)
     async with simulated() as world:
         await world.create(records=2)
         ann = world.member("ann", "t", failing((0, 0), error=PermanentError), **DEAD)
-        ann.link.intercept = lambda exchange: answer(403, {"error": "forbidden"}) if "/g/topics/" in exchange.url else None
+        ann.link.intercept = lambda exchange: answer(404, {"error": "not_found"}) if "/g/topics/" in exchange.url else None
         await trio.sleep(12)
         assert (await world.committed(), ann.has_ended) == ({1: 2}, False)
         assert "so its partition waits" in caplog.text

@@ -1,4 +1,4 @@
-"""The manual describes today's product. Only "Older releases", the upgrade page and the internals speak of other releases."""
+"""The manual describes today's product. Only the upgrade page and the internals speak of other releases."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 import ayder
-from tests.support.releases import COMMITS
+from tests.support.releases import COMMITS, NEWEST
 from tests.system.docs.pages import DOCS, ROOT, text_of
 
 HISTORY = re.compile(
@@ -27,8 +27,8 @@ _BENCHMARK_SETUP = re.compile(r"<!-- measured: setup -->.*?<!-- end -->", re.DOT
 
 
 def pages_about_today() -> list[Path]:
-    """Return the README, and every page except the internals and those that the index lists under "Older releases"."""
-    _, later_parts = text_of("README.md").split("\n### Older releases\n")
+    """Return the README, and every page except the internals and those that the index lists under "Changes and migration"."""
+    _, later_parts = text_of("README.md").split("\n### Changes and migration\n")
     older_releases, _, _ = later_parts.partition("\n#")
     exempt = {(DOCS / target).resolve() for target in re.findall(r"\]\(([^)#]+)", older_releases)}
     pages = [ROOT / "README.md", ROOT / "deploy/README.md", *ROOT.glob("examples/**/*.md"), *DOCS.rglob("*.md")]
@@ -45,9 +45,16 @@ def history_in(text: str) -> list[str]:
 @pytest.mark.sampled
 @pytest.mark.parametrize("page", pages_about_today(), ids=lambda page: str(page.relative_to(ROOT)))
 def test_a_page_says_nothing_about_other_releases(page: Path) -> None:
-    text = page.read_text(encoding="utf-8").replace("| Older releases |", "")  # the README's table of the manual's parts
+    text = page.read_text(encoding="utf-8")
     text = _BENCHMARK_SETUP.sub("", text)
-    assert history_in(text) == [], "move these sentences to a page under 'Older releases'"
+    assert history_in(text) == [], "move these sentences to the upgrade page"
+
+
+def test_the_internals_name_no_release_before_the_previous_one():
+    formats = {"storage-format.md", "task-formats.md"}
+    pages = [page for page in DOCS.glob("internals/**/*.md") if page.name not in formats]
+    older = {*COMMITS} - {NEWEST}
+    assert [(page.name, found) for page in pages for found in history_in(page.read_text("utf-8")) if found in older] == []
 
 
 @pytest.mark.parametrize(

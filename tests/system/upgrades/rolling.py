@@ -104,6 +104,40 @@ class Load:
             assert len({cluster.client(name).metric(gauge) for name in cluster.names}) == 1, gauge
 
 
+class PlainLoad:
+    """Records without idempotency keys, which leave a cluster of any release at its feature level. A retry may repeat one."""
+
+    def __init__(self, cluster):
+        self._cluster = cluster
+        self._count = 0
+        self._stop = threading.Event()
+        self._pool = ThreadPoolExecutor(1)
+
+    def __enter__(self):
+        self._cluster.call_until_done("POST", "/broker/topics", b'{"name":"plain","partitions":1}')
+        self._future = self._pool.submit(self._repeat)
+        return self
+
+    def __exit__(self, kind, error, trace):
+        self._stop.set()
+        self._pool.shutdown()
+        if kind is None:
+            self._future.result()
+
+    def _repeat(self):
+        while not self._stop.wait(0.05):
+            assert self._cluster.call_until_done("POST", "/broker/topics/plain/produce", b"%d" % self._count).status == 200
+            self._count += 1
+
+    def wait_for_progress(self):
+        wanted = self._count + 3
+        wait_for(lambda: self._count >= wanted or self._future.done(), "writes have stopped")
+
+    def check(self):
+        assert list(dict.fromkeys(values(self._cluster, "plain"))) == list(range(self._count))
+        wait_for(lambda: len(states(self._cluster)) == 1, lambda: f"states differ: {states(self._cluster)}")
+
+
 def client_of(cluster):
     return Client([f"http://127.0.0.1:{port}" for port in cluster.client_ports.values()], token="dev", timeout=60)
 

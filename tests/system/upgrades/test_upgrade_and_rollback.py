@@ -3,12 +3,13 @@
 import pytest
 
 from ayder.model.commands import NEWEST_LEVEL
+from ayder.model.levels import FLOOR_LEVEL
 from tests.support.releases import NEWEST, ROOT, old_code, released_source
 from tests.support.waiting import wait_for
 from tests.system.cluster.local import Cluster
 from tests.system.cluster.stable_leader import start_with_stable_leader
 from tests.system.differential.task_application import application_in
-from tests.system.upgrades.rolling import Load, levels, replace, restart
+from tests.system.upgrades.rolling import Load, PlainLoad, levels, replace, restart, states, values
 
 pytestmark = [pytest.mark.chaos, pytest.mark.slow]
 
@@ -26,7 +27,7 @@ def replace_release(cluster, load, code, *, sender, worker):
 
 
 def test_a_rolling_upgrade_its_rollback_and_the_rise_to_the_newest_level(tmp_path):
-    level = 8
+    level = FLOOR_LEVEL
     (tmp_path / "old").mkdir()
     source = released_source(NEWEST, tmp_path / "old")
     with Cluster(tmp_path) as cluster:
@@ -58,3 +59,46 @@ def test_a_rolling_upgrade_its_rollback_and_the_rise_to_the_newest_level(tmp_pat
             assert old.get(job) == "at the newest level"
             load.wait_for_progress()
         load.check()
+
+
+def test_a_rolling_upgrade_from_level_0_and_its_rollback(tmp_path):
+    (tmp_path / "old").mkdir()
+    old = old_code(released_source(NEWEST, tmp_path / "old"))
+    with Cluster(tmp_path, cluster__raise_feature_level="manual") as cluster:
+        cluster.startup_code = dict.fromkeys(cluster.names, old)
+        start_with_stable_leader(cluster)
+        with PlainLoad(cluster) as load:
+            load.wait_for_progress()
+            assert levels(cluster, cluster.names) == {0}
+            for code in (THIS_CHECKOUT, old):
+                for name in cluster.names:
+                    restart(cluster, load, name, code)
+                    wait_for(lambda: levels(cluster, cluster.names) == {FLOOR_LEVEL}, "the level is not the floor")
+        load.check()
+
+
+@pytest.mark.parametrize("release", ["0.1.0", "0.13.0"])
+def test_a_stopped_cluster_of_an_earlier_release_is_upgraded_directly(tmp_path, release):
+    (tmp_path / "old").mkdir()
+    with Cluster(tmp_path) as cluster:
+        cluster.startup_code = dict.fromkeys(cluster.names, old_code(released_source(release, tmp_path / "old")))
+        start_with_stable_leader(cluster)
+        with PlainLoad(cluster) as load:
+            load.wait_for_progress()
+        cluster.call_until_done("PUT", "/kv/app/key", b"old")
+        before = values(cluster, "plain")
+        cluster.stop()
+
+        cluster.startup_code = {}
+        *majority, late = cluster.names
+        cluster.start(*majority)
+        assert values(cluster, "plain") == before
+        queue = cluster.call_until_done("PUT", "/broker/queue/plain/workers/limits", b'{"concurrency":1}')
+        assert queue.status == 200, "a majority has the features of the floor, although a member is last known as old"
+
+        cluster.start(late)
+        wait_for(lambda: len(states(cluster)) == 1, lambda: f"states differ: {states(cluster)}")
+        assert levels(cluster, cluster.names) == {FLOOR_LEVEL}
+        cluster.make_leader(late, 30)
+        assert values(cluster, "plain") == before
+        assert cluster.call_until_done("GET", "/kv/app/key").json["value"] == "b2xk"

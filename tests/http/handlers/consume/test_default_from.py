@@ -6,7 +6,7 @@ from ayder.http.messages import Request
 from ayder.http.middleware.repeats import polls_from_end
 from ayder.http.router import Router
 from ayder.http.routes import table
-from tests.support.in_process import BELOW_LEVEL_3, running
+from tests.support.in_process import AT_LEVEL_0, running
 
 TOPIC = "/broker/topics/t/records?group=g"
 PARTITION = "/broker/consume/t/g/1?limit=100"
@@ -68,7 +68,7 @@ async def test_a_commit_in_empty_topics_outlives_any_of_them():
 
 
 async def test_the_commit_of_an_empty_cursor_does_not_undo_a_concurrent_one_or_raise_the_feature_level():
-    async with running(**BELOW_LEVEL_3) as client:
+    async with running(**AT_LEVEL_0) as client:
         await client.post("/broker/topics", {"name": "t", "partitions": 1})
         start = (await client.get(TOPIC))["next_cursor"]
         await client.produce("t", b"done")

@@ -5,7 +5,7 @@ import trio
 
 from tests.http.handlers.queues.queue_requests import QUEUE, create, finish_all, receipts, receive, send, values
 from tests.support.clocks import Clocks
-from tests.support.in_process import BELOW_LEVEL_3, running, scoped_tokens
+from tests.support.in_process import AT_LEVEL_0, running, scoped_tokens
 
 
 @pytest.fixture(autouse=True)
@@ -18,7 +18,7 @@ async def delete(client, target=QUEUE):
 
 
 async def test_the_rest_of_the_group_is_kept_and_a_worker_starts_again():
-    async with running(**BELOW_LEVEL_3) as client:
+    async with running(**AT_LEVEL_0) as client:
         await create(client, partitions=2)
         for topic in ("t", "other"):
             await send(client, {"value": "job"}, topic=topic)
