@@ -15,9 +15,9 @@ pytest.importorskip("obstore", reason="the libraries of the extra `archive` are 
 from ayder.model.errors import CorruptLog
 from ayder.model.levels import FLOOR_LEVEL
 from tests.archive.write_fixture import FIXTURES, RECORDS
+from tests.support.archiving import archiving, command, records, restored, values_in, written
 from tests.support.in_process import AT_LEVEL_0
 from tests.support.lives import keys_of, node_on_disk
-from tests.support.archiving import archiving, command, records, restored, values_in, written
 from tests.support.releases import released_source
 
 KEY = "ab" * 32

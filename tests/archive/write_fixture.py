@@ -1,7 +1,7 @@
 """Has an earlier release write a small archive: ``python -m tests.archive.write_fixture RELEASE``.
 
-The archive is kept permanently in ``tests/archive/fixtures/RELEASE``. Its snapshot is followed by log objects with ``RECORDS`` and
-one KV key.
+The archive is kept permanently in ``tests/archive/fixtures/RELEASE``. Its snapshot is followed by log objects with ``RECORDS``
+and one KV key.
 """
 
 import sys

@@ -10,9 +10,9 @@ from ayder.model.levels import FLOOR_LEVEL
 from ayder.node.offline.verify import verify
 from tests.storage.released_fixtures import check, days_of_the_fixtures, expected_of  # noqa: F401
 from tests.storage.write_fixture import FIXTURES
+from tests.support.in_process import AT_LEVEL_0, running
 from tests.support.lives import node_on_disk
 from tests.support.small_disks import mounted
-from tests.support.in_process import AT_LEVEL_0, running
 
 FIRST_WRITES = {
     "record": ("POST", "/broker/topics/t/produce?idempotency_key=a", b"value"),
@@ -40,7 +40,7 @@ def fill(path):
 async def until_accepted(client, *request):
     with trio.fail_after(60):
         while (reply := await client.call(*request)).status != 200:
-            assert reply.status == 507, reply
+            assert reply.json()["error"] == "storage_full", reply
             await trio.sleep(1)
     return reply
 
@@ -51,6 +51,7 @@ async def until_accepted(client, *request):
 @pytest.mark.parametrize("first_accepted", ["record", "deletion"])
 async def test_a_first_write_that_a_full_disk_drops_leaves_the_rise_to_the_next(release, first_accepted, tmp_path):
     disk = tmp_path / "disk"
+    expected = expected_of(release)
     settings = {"storage__reserve_bytes": 1 << 20, **AT_LEVEL_0}
     record = ("POST", "/broker/topics/new/produce?idempotency_key=a", bytes(30_000))
     with mounted([disk], "16m"):
@@ -58,11 +59,12 @@ async def test_a_first_write_that_a_full_disk_drops_leaves_the_rise_to_the_next(
         async with node_on_disk(disk / "data", **settings) as client:
             state = client.node.broker.state
             fill(disk / "ballast")
-            await client.call("PUT", "/kv/other/large", bytes(30_000), ok=507)
+            await client.call("PUT", "/kv/other/large", bytes(30_000), ok=503)
             assert state.level == 0
 
             if first_accepted == "deletion":  # it may use the reserve
-                await client.post("/broker/delete-before", {"topic": "orders", "partition": 0, "before_offset": 4})
+                await client.call("DELETE", "/broker/topics/fast", ok=200)
+                expected["topics"] = [topic for topic in expected["topics"] if topic["topic"] != "fast"]
                 assert state.level == FLOOR_LEVEL
             (disk / "ballast").unlink()
             await until_accepted(client, *record)
@@ -71,4 +73,4 @@ async def test_a_first_write_that_a_full_disk_drops_leaves_the_rise_to_the_next(
         async with node_on_disk(disk / "data", **settings) as client:
             assert (await until_accepted(client, *record)).json()["duplicate"]
             await client.call("DELETE", "/broker/topics/new", ok=200)
-            await check(client, expected_of(release), later=True)
+            await check(client, expected, later=True)

@@ -38,4 +38,4 @@ async def test_a_key_with_the_digest_of_the_whole_body_is_recognised(data):
         retry = await client.call("POST", target, body, headers=RECORDS, ok=200)
         assert retry.json()["duplicate"]
         other = await client.call("POST", target, body.replace(b'"a"', b'"b"'), headers=RECORDS)
-        assert other.json()["error"] == "idempotency_conflict"
+        assert other.json()["error"] == "idempotency_key_reused"

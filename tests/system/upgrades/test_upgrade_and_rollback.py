@@ -87,7 +87,7 @@ def test_a_stopped_cluster_of_an_earlier_release_is_upgraded_directly(tmp_path, 
             load.wait_for_progress()
         cluster.call_until_done("PUT", "/kv/app/key", b"old")
         before = values(cluster, "plain")
-        cluster.stop()
+        cluster.stop(*cluster.names)
 
         cluster.startup_code = {}
         *majority, late = cluster.names
