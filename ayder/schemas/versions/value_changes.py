@@ -14,13 +14,10 @@ from collections.abc import Callable, Iterator, Sequence
 from functools import partial
 from typing import Final
 
-import trio
-
 from ayder.schemas.avro.names import definitions
 from ayder.schemas.avro.validation import checked_schema
 from ayder.schemas.avro.value_changes import avro_changes
 from ayder.schemas.changed_value import Change
-from ayder.schemas.codecs import run_schema_work
 from ayder.schemas.versions.compatibility import messages_by_name
 from ayder.schemas.versions.history import MAX_WRITERS
 from ayder.schemas.versions.protobuf_changes import protobuf_changes
@@ -75,8 +72,7 @@ async def versions_to_try(find: Callable[[int], Registered | None], latest: int,
 
 
 async def _keys_of(content: SchemaContent, *, with_aliases: bool) -> set[str]:
-    await trio.lowlevel.checkpoint()  # a name may have many versions
-    return await run_schema_work(partial(_field_keys, content, with_aliases=with_aliases), content.text)
+    return await in_worker(partial(_field_keys, content, with_aliases=with_aliases))
 
 
 def _field_keys(content: SchemaContent, *, with_aliases: bool) -> set[str]:

@@ -9,6 +9,8 @@ import msgspec
 
 _MAX_PLAIN_DIGITS: Final = 40
 """Numbers with more digits than this before or after the decimal point keep their exponent."""
+_MAX_NORMALISED_BYTES: Final = 16 << 10
+"""A longer array or object keeps its spelling, because normalising it would block the event loop."""
 
 
 def number_text(number: Decimal) -> str | None:
@@ -35,6 +37,9 @@ _encode_sorted: Final = msgspec.json.Encoder(order="sorted").encode
 def canonical_json(value: Any) -> bytes | None:
     """Return an array or object as JSON with sorted fields and ``number_text``, or ``None`` if it cannot be encoded."""
     try:
-        return _encode_sorted(_decode(_encode(value)))  # much faster than walking the value in Python
+        text = _encode(value)
+        if len(text) > _MAX_NORMALISED_BYTES:
+            return text
+        return _encode_sorted(_decode(text))  # much faster than walking the value in Python
     except (RecursionError, TypeError, ValueError, ArithmeticError):
         return None

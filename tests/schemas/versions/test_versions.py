@@ -278,14 +278,15 @@ LATE_CHANGES = {
 
 @pytest.mark.slow
 @pytest.mark.parametrize("change", LATE_CHANGES)
-async def test_a_change_to_the_values_of_a_very_old_version_gets_a_warning(change, monkeypatch):
-    monkeypatch.setattr("ayder.schemas.change_warnings.MAX_WRITERS", 1)
+async def test_a_change_to_the_values_of_a_very_old_version_is_found(change, monkeypatch):
+    monkeypatch.setattr("ayder.schemas.versions.value_changes.MAX_WRITERS", 1)
     kind, (*earlier, last), expected = LATE_CHANGES[change]
     async with running() as client:
         for schema in earlier:
             await register(client, "s", schema, kind=kind)
-        (warning,) = (await register(client, "s", last, kind=kind))["warnings"]
-        assert expected in warning
+        checked = await client.post("/schemas/s/check", {"type": kind, "schema": last})
+        (message,) = checked["reasons" if kind == "proto" else "warnings"]
+        assert expected in message
 
 
 def test_a_string_as_long_as_a_double_is_found():

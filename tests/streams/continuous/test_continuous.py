@@ -171,8 +171,10 @@ def joined(body: dict[str, Any], events: Sequence[Event]) -> list[Any]:
     """Return the rows of a one-off join of the events that are not late."""
     window, newest, logs = body["window"], [-math.inf, -math.inf], ([], [])
     for offset, (side, value) in enumerate(events):
-        is_event = value.get("k") is not None and isinstance(value.get("at"), int)
-        is_kept = is_event and value["at"] >= min(newest) - window.get("allowed_lateness_ms", 0) - window["size_ms"]
+        if value["k"] is None:  # it is never late, because it waits for no partner
+            is_kept = body["join"]["type"] in (("left", "right")[side], "full")
+        else:
+            is_kept = value["at"] >= min(newest) - window.get("allowed_lateness_ms", 0) - window["size_ms"]
         if is_kept:
             newest[side] = max(newest[side], value["at"])
         for number, log in enumerate(logs):
