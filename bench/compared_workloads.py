@@ -170,6 +170,7 @@ def produce_instructions(directory: Path) -> Iterator[Loads]:
         "default, alone": (modes.DEFAULT, 1),
         "keys, 20 topics": (modes.Mode("", query="key=USER", topics=20), 64),
         "client's request, 20 topics": (modes.Mode("", query="key=USER", headers=modes.IDEMPOTENCY_KEY, topics=20), 64),
+        "client's request, alone": (modes.Mode("", query="partition=0&key=USER", headers=modes.IDEMPOTENCY_KEY), 1),
         "rocket": (modes.ROCKET, 64),
         "rocket, alone": (modes.ROCKET, 1),
     }
