@@ -90,7 +90,8 @@ class _Attempt:
         try:
             await self._context.proposer.drain()  # an earlier attempt may have timed out, and still be committed
             require_ready(self._context)
-            key = RequestKey(self._use(namespace, identity), self._context.broker.driver.consensus.current_term)
+            term = self._context.broker.driver.consensus.current_term
+            key = RequestKey(self._use(namespace, identity), term, self._route.record_fields)
             answer = self._stored_answer(key.use)
             return await self._execute(key) if answer is None else _repeated(answer)
         finally:
@@ -131,7 +132,7 @@ class _Attempt:
                 await self._store_rejection(key, error)
                 raise
             with suppress(AyderError):  # the request has succeeded, and a retry finds whatever went with its command
-                await self._store(key, Answer.of(msgspec.json.decode(response.body)))
+                await self._store(key, key.answer_of(msgspec.json.decode(response.body)))
             return response
         finally:
             CURRENT_KEY.reset(token)

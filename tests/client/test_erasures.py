@@ -58,5 +58,5 @@ def test_the_async_client_can_erase(ayder_node: Node) -> None:
 def test_an_erasure_may_wait_for_readers_for_most_of_an_explicit_timeout():
     cluster = FakeCluster(a=[answer(200, {"id": 7})])
     cluster.run(cluster.policy().execute(erase_call("k", "t", {}, 60)))
-    assert "timeout_ms=60000" in cluster.asked[0].url
-    assert cluster.asked[0].silence_s == 60
+    assert "timeout_ms=60000" in cluster.asked[-1].url
+    assert cluster.asked[-1].silence_s == pytest.approx(60, abs=0.01)

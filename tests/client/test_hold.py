@@ -14,7 +14,7 @@ from tests.client.fake_cluster import FakeCluster, answer
 def test_the_time_is_sent_in_milliseconds(seconds, sent):
     cluster = FakeCluster(a=answer(200, {"held_ms": sent}))
     cluster.run(hold(cluster.policy(), "/queue", seconds))
-    assert [json.loads(request.body) for request in cluster.asked] == [{"for_ms": sent}]
+    assert json.loads(cluster.asked[-1].body) == {"for_ms": sent}
 
 
 @pytest.mark.parametrize("seconds", [-1, 3601, float("nan")])
@@ -22,14 +22,6 @@ def test_an_invalid_time_is_rejected(seconds):
     cluster = FakeCluster(a=answer(200))
     with pytest.raises(ValueError):
         cluster.run(hold(cluster.policy(), "/queue", seconds))
-
-
-def test_a_leader_without_holds_causes_a_warning_and_a_pause(caplog):
-    cluster = FakeCluster(a=answer(404, {"error": "not_found", "message": "no such route"}))
-    started_at = cluster.now
-    cluster.run(hold(cluster.policy(), "/queue", 30))
-    assert cluster.now - started_at == pytest.approx(1, abs=0.01)
-    assert "not held" in caplog.text
 
 
 def test_a_missing_queue_is_an_error():

@@ -26,9 +26,6 @@ from ayder.kv.idempotency import Use
 from ayder.kv.transactions import encode_transaction
 from ayder.model.entries import Term
 
-_RECORD_FIELDS: Final = frozenset(("key", "key_b64", "value", "value_b64", "headers"))
-"""The fields in which a response shows a schedule's record. They are not stored, because an erasure would not find them."""
-
 
 class Answer(msgspec.Struct, array_like=True, frozen=True):
     """What a retry is told. This is a stored format."""
@@ -39,10 +36,6 @@ class Answer(msgspec.Struct, array_like=True, frozen=True):
     """A field whose value is the index of the entry that holds this answer."""
     error: tuple[str, str] | None = None
     """The error's code name and message, if the request was rejected."""
-
-    @classmethod
-    def of(cls, response: Mapping[str, object], index_field: str = "") -> Answer:
-        return cls({name: value for name, value in response.items() if name not in _RECORD_FIELDS}, index_field)
 
     def at(self, log_index: int) -> Answer:
         """Return the answer with its ``index_field`` filled in."""
@@ -62,8 +55,13 @@ class RequestKey:
     use: Use
     term: Term
     """The term in which the key was found to be new. In a later one, another leader may have handled a retry."""
+    omitted_fields: tuple[str, ...]
+    """The fields of the response that must not be stored."""
     waiting: bytes | None = None
     """The body of the ``KV_TRANSACTION`` command that goes with the request's next command."""
+
+    def answer_of(self, response: Mapping[str, object], index_field: str = "") -> Answer:
+        return Answer({name: value for name, value in response.items() if name not in self.omitted_fields}, index_field)
 
     def command_body(self, answer: Answer) -> bytes:
         return encode_transaction(self.use, encode_answer(answer), changes=())
@@ -78,7 +76,7 @@ def expect(response: Mapping[str, object], *, index_field: str = "") -> None:
     If the response has the index of that command's entry, name that field in ``index_field``.
     """
     if (key := CURRENT_KEY.get()) is not None:
-        key.waiting = key.command_body(Answer.of(response, index_field))
+        key.waiting = key.command_body(key.answer_of(response, index_field))
 
 
 def begin() -> None:
