@@ -33,7 +33,7 @@ from tests.system.sim import (
     restore_scenario,
     stale_copy_scenario,
 )
-from tests.system.sim.world import Failure, run_seed
+from tests.system.sim.world import Failure, run_decaying, run_seed
 
 PACKAGE = Path(ayder.raft.__file__).parent
 RULES = (
@@ -74,6 +74,7 @@ class Branch(NamedTuple):
 
 SCENARIOS: dict[str, Callable[[int], object]] = {
     "general": run_seed,
+    "decay": run_decaying,
     "founding": bootstrap_scenario.run,
     "restore": restore_scenario.run,
     "divergence": divergence_scenario.run,
