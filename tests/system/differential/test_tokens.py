@@ -20,9 +20,16 @@ TOKENS = [
 ANONYMOUS = ["read:red-*", "admin", f"{DATA},schemas:read"]
 
 
+def forced(requests):
+    """Force the deletions of queues and groups, which the newest release carries out although they have leases."""
+    for method, target, body in requests:
+        is_refused = method == "DELETE" and re.fullmatch(r"/broker/(groups|queue/[^/]+)/[^/]+", target)
+        yield method, f"{target}?force=1" if is_refused else target, body
+
+
 def all_requests():
     routes = sorted(PROTECTED, key=lambda route: (route.method == "DELETE", route.template == "/broker/topics/{topic}"))
-    valid = [request for route in routes for team in TEAMS for request in two_teams.requests_of(route, team)]
+    valid = [request for route in routes for team in TEAMS for request in forced(two_teams.requests_of(route, team))]
     malformed = [(method, target, b"{") for method, target, body in valid if body]
     misnamed = [(method, target.replace("blue-", "%20"), body) for method, target, body in valid if "blue-" in target]
     return [*malformed, *misnamed, *two_teams.FOR_ALL_TOPICS, *valid]
