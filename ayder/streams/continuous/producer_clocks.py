@@ -90,7 +90,7 @@ class ProducerClocks:
         self._key: SourcePartition = (0, 0)
         """The partition of the current batch."""
         self._written_ms = 0
-        """The write time at which the current batch begins."""
+        """The write time at which the current batch begins, or 0 before the first."""
 
         # For the status. These start afresh whenever the operator is built.
         self.furthest: FutureTime | None = None
@@ -107,9 +107,12 @@ class ProducerClocks:
         self._key = (batch.source, batch.partition)
         if not batch.written:
             return False
+        is_first = not self._written_ms
         self._written_ms = written_ms = batch.written[0]
         if self.deferred:
             self.settle(written_ms)
+        if not is_first and self._highest_ms <= written_ms:  # the usual case, and a batch may have a single record
+            return False
         if self._lacks_history:  # an upload may be under way, and assuming so can only delay windows
             self._lacks_history = False
             self._not_ahead_at_ms = dict.fromkeys(self._watermark.newest_by_partition(), written_ms)
@@ -167,7 +170,8 @@ class ProducerClocks:
     def settle(self, written_ms: int | None) -> None:
         """Count the deferred times, unless the next record has their write time. ``None`` means that there is no next record."""
         if written_ms != self._deferred_ms:
-            self._highest_ms = max(self._highest_ms, self._deferred_ms)
+            if self._deferred_ms > self._highest_ms:  # faster than ``max``
+                self._highest_ms = self._deferred_ms
             for source, partition in self.deferred:
                 self._watermark.observe(source, partition, self._deferred_ms)
             self.deferred.clear()
