@@ -39,7 +39,7 @@ from ayder.streams.continuous.producer_clocks import ProducerClocks
 from ayder.streams.continuous.query import QueryOperator
 from ayder.streams.continuous.spec import StreamQuery, has_event_time, writes_running_results
 from ayder.streams.continuous.spilling_accumulators import spilling_accumulator_factory
-from ayder.streams.continuous.steps import Effects, StateLimits, StepTooLarge
+from ayder.streams.continuous.steps import Effects, RowTimes, StateLimits, StepTooLarge
 from ayder.streams.continuous.watermark import PartitionRead
 from ayder.streams.fields.elements import elements_of
 from ayder.streams.fields.event_time import is_closed, window_ends
@@ -218,6 +218,11 @@ class GroupingQuery(QueryOperator):
         last_ms = self._last_window_end_ms if self._topic_gets_final_results else None
         self.clocks.advance_clock(now_ms, reads, self._grouping.next_end_ms(), last_ms)
         self._collect_closed()
+
+    def row_times(self) -> RowTimes:
+        """Return the bounds on the rows of later steps. A window's row has the timestamp of its last millisecond."""
+        end_ms = self._closed[0].end_ms if self._closed else self._grouping.next_end_ms()
+        return RowTimes() if end_ms is None else RowTimes(pending_ms=end_ms - 1)
 
     def _forget_future_sessions(self) -> None:
         """Forget the closed sessions that end after a rewound watermark. All records of their groups would be late."""

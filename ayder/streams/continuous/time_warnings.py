@@ -109,8 +109,8 @@ def awaited_writers(upstream: Upstream, operator: ContinuousMachine, may_name: C
 
     reasons = [f"windows stay open until {describe(writer)} has caught up, or is deleted" for writer in upstream.lagging]
     if operator.watermark.is_at_limit:
-        joins = map(describe, upstream.outer_joins)
-        reasons += [f"windows stay open until {join}, an outer join, has written their unmatched rows" for join in joins]
+        writers = map(describe, upstream.holding_rows)
+        reasons += [f"windows stay open until {writer} has written the rows that it still holds" for writer in writers]
     return "; ".join(dict.fromkeys(reasons))
 
 

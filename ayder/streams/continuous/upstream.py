@@ -1,15 +1,16 @@
 """Tracks the queries and pipelines that write a query's sources, so that it does not close windows without their rows.
 
 A topic's *writers* are the continuous queries and pipelines whose output it is. They can have writers of their own. A query that
-reads the topic must allow for two things:
+reads the topic must allow for three things:
 
 * A writer that is *behind* has unread records, so the silence of its output does not mean that the input is idle. A busy writer
   always has a few. What counts is therefore for how long they have been waiting, and the idle timeout is delayed by as much.
+* A query with windows holds a row until its window closes. The reader's watermark must not pass that row meanwhile.
 * An outer join writes an unmatched row long after newer pairs. No fixed lateness covers that, because one of the join's
   partitions can be any distance behind the others. The reader's watermark is limited by the join's instead.
 
-Both are a ``Progress``, which holds for a topic up to its current end. It holds for a writer's output once that writer has read
-so far. ``_Relay`` passes it on in this way.
+A ``Progress`` describes all three for a topic, up to its current end. It holds for a writer's output once that writer has read
+so far, and ``_Relay`` delays it until then.
 
 Nothing here is stored. A new task assumes the worst until each writer has read what was waiting when the task began.
 """
@@ -24,9 +25,18 @@ from ayder.broker.state.machine import StateMachine
 from ayder.broker.state.streams import Stream
 from ayder.model.errors import AyderError
 from ayder.schemas.errors import SpecRefused
-from ayder.streams.continuous.join import RowTimes
+from ayder.streams.continuous.health import progress_of
 from ayder.streams.continuous.plan import Input, decode_spec, stored_inputs
-from ayder.streams.continuous.spec import StreamJoin, StreamQuery, is_grouped, sources_of, states_lateness, topics_written
+from ayder.streams.continuous.spec import (
+    StreamJoin,
+    StreamQuery,
+    is_grouped,
+    sources_of,
+    states_lateness,
+    topics_written,
+    writes_running_results,
+)
+from ayder.streams.continuous.steps import RowTimes
 
 _SEARCH_INTERVAL_MS: Final = 1000
 """How often new pipelines are looked for."""
@@ -42,7 +52,7 @@ class Progress(NamedTuple):
     earliest_ms: float = math.inf
     """None of them has an earlier event time. This is infinite unless they can come from an outer join."""
     limit_ms: float = math.inf
-    """The same, but only for those that are already under way. It applies only to a reader that has read to the end."""
+    """The same, but only for those that are already under way, including the rows of open windows."""
 
 
 class Query(NamedTuple):
@@ -88,10 +98,12 @@ class _Relay:
             self.waiting_since_ms = now_ms
 
         if progress.earliest_ms == math.inf:
-            return Progress(self._passed.clock_ms)
-        predates_join = self._passed.earliest_ms == math.inf
-        earliest_ms = -math.inf if predates_join else self._passed.earliest_ms
-        return Progress(self._passed.clock_ms, earliest_ms, earliest_ms)
+            earliest_ms = math.inf
+        elif self._passed.earliest_ms == math.inf:  # nothing is known of the outer join's unread rows
+            earliest_ms = -math.inf
+        else:
+            earliest_ms = self._passed.earliest_ms
+        return Progress(self._passed.clock_ms, earliest_ms, min(earliest_ms, self._passed.limit_ms, progress.limit_ms))
 
 
 class Upstream:
@@ -103,12 +115,12 @@ class Upstream:
         spec: StreamQuery | StreamJoin,
         state: StateMachine,
         pipelines_into: Callable[[int], Iterable[tuple[int, str]]],
-        row_times_of: Callable[[Stream], RowTimes],
+        row_times_of: Callable[[Stream], RowTimes | None],
     ) -> None:
         """``pipelines_into`` maps a topic's id to the source's id and the group of each pipeline that writes it."""
         self._name = name
         self._topics = [source.topic for source in sources_of(spec)]
-        self._waits_for_joins = not states_lateness(spec)
+        self._waits_for_rows = not states_lateness(spec)
         self._state = state
         self._pipelines_into = pipelines_into
         self._row_times_of = row_times_of
@@ -127,7 +139,8 @@ class Upstream:
         self.limit_ms = math.inf
         """The highest value that the watermark may have in this round."""
         self.lagging: list[Writer] = []
-        self.outer_joins: list[Query] = []
+        self.holding_rows: list[Query] = []
+        """The writers that limit the watermark."""
 
     def update(self, inputs: Sequence[Input], now_ms: int) -> None:
         searched = (self._state.streams.version, now_ms // _SEARCH_INTERVAL_MS)
@@ -137,13 +150,13 @@ class Upstream:
             self._writers = {}
         self._now_ms = now_ms
         self.lagging = []
-        self.outer_joins = []
+        self.holding_rows = []
 
         known: dict[str, Progress] = {}
         of_sources = [self._progress_of_topic(topic, known) for topic in self._topics]
         self.behind_ms = [now_ms - progress.clock_ms for progress in of_sources]
         self.limit_ms = math.inf
-        if self.outer_joins and self._waits_for_joins:
+        if self._waits_for_rows and self._relays:
             self.limit_ms = self._own_relay.update(self._slowest(of_sources), _unread_of(inputs), now_ms).limit_ms
 
     def _known_writers(self) -> set[Writer]:
@@ -188,14 +201,29 @@ class Upstream:
         of_sources = self._slowest([self._progress_of_topic(source.topic, known) for source in sources_of(spec)])
         progress = self._relay(writer, of_sources, unread)
 
-        if is_grouped(spec) or writer.topic != spec.into.topic:  # groups and late copies do not keep the order of the input
+        if writer.topic != spec.into.topic:  # the copies of late records are in no order
             return Progress(progress.clock_ms)
-        if isinstance(spec, StreamJoin) and spec.join.type != "inner":
-            self.outer_joins.append(writer)
-            times = self._row_times_of(stream)
-            own = Progress(self._now_ms, times.earliest_ms, times.earliest_ms if unread else times.unmatched_ms)
-            return self._slowest([progress, own])
-        return progress
+        if is_grouped(spec):  # its own watermark allows for its input
+            progress = Progress(progress.clock_ms)
+
+        times = self._row_times(stream, spec)
+        limit_ms = min(times) if unread else times.pending_ms
+        if limit_ms < math.inf:
+            self.holding_rows.append(writer)
+        return self._slowest([progress, Progress(self._now_ms, times.earliest_ms, limit_ms)])
+
+    def _row_times(self, stream: Stream, spec: StreamQuery | StreamJoin) -> RowTimes:
+        """Return the bounds on a writer's own rows. If it is stopped or loading, only its stored watermark is known."""
+        if isinstance(spec, StreamJoin):
+            if spec.join.type == "inner":
+                return RowTimes()
+            return self._row_times_of(stream) or RowTimes(-math.inf, -math.inf)  # it may be amid a backlog of unmatched rows
+        if not is_grouped(spec) or writes_running_results(spec):
+            return RowTimes()
+        if (times := self._row_times_of(stream)) is not None:
+            return times
+        watermark_ms = progress_of(stream).watermark_ms
+        return RowTimes() if watermark_ms is None else RowTimes(pending_ms=watermark_ms)
 
     def _relay(self, writer: Writer, progress: Progress, unread: _Unread) -> Progress:
         if writer not in self._relays:

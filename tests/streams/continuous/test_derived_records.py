@@ -79,7 +79,7 @@ def test_sessions_of_one_group_never_overlap(seed):
     [
         ({"source": SOURCE, "aggregate": {"measures": [{"op": "sum", "field": "amount"}]}}, "sum skipped 1 record"),
         ({"source": SOURCE, "aggregate": {"group_by": ["amuont"]}}, "did you mean amount?"),
-        ({"source": SOURCE, "window": WINDOW}, '"time_unit":"s"'),
+        ({"source": SOURCE, "window": WINDOW}, '"time_unit":"ymd"'),
         ({"left": SOURCE, "right": SOURCE, "on": {"left_key": "id", "right_key": "ref"}}, "a number never equals a string"),
     ],
 )
@@ -88,7 +88,7 @@ async def test_continuous_queries_give_the_warnings_of_one_off_queries(query, wa
     async with running() as client:
         await client.post("/broker/topics", {"name": "t", "partitions": 1})
         assert "warnings" not in await put(client, "before", continuous)
-        await produce(client, "t", {"amount": "1,250.00", "at": 1777593600, "id": 1, "ref": "1"})
+        await produce(client, "t", {"amount": "1,250.00", "at": 20260501, "id": 1, "ref": "1"})
         expected = (await client.post("/broker/join" if "left" in query else "/broker/query", query))["warnings"]
         assert warning in expected[0]
         assert (await put(client, "after", continuous, query="?dry_run=1"))["warnings"] == expected

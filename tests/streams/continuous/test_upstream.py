@@ -180,7 +180,27 @@ async def test_the_status_names_the_outer_join_unless_the_query_states_a_latenes
         await trio.sleep(LONG_S)
         status = await client.get("/streams/q")
         assert status["rows_out"] == (0 if waits else 1)
-        assert ("the query 'join', an outer join" in (status["waits_for"] or "")) == waits
+        assert ("the query 'join' has written the rows" in (status["waits_for"] or "")) == waits
+
+
+@pytest.mark.sampled
+@pytest.mark.parametrize("is_paused", [False, True])
+async def test_the_clock_does_not_close_a_window_whose_rows_another_query_still_holds(is_paused):
+    async with running() as client:
+        await create(client, "t", "middle", partitions=1)
+        await produce(client, "t", {"at": START_MS}, {"at": START_MS + 1000})
+        await put(client, "seconds", COUNT | copy("t", "middle") | {"idle_ms": 0})
+        await until_read(client, "seconds")
+        if is_paused:
+            await client.post("/streams/seconds/pause")
+        await put(client, "q", COUNT | {"window": {"size_ms": 2000}})
+        await trio.sleep(LONG_S)
+        assert "the query 'seconds' has written the rows" in (await client.get("/streams/q"))["waits_for"]
+
+        await client.post("/streams/seconds/resume")
+        await produce(client, "t", {"at": START_MS + 2000})
+        await until_read(client, "q", lambda status: status["rows_out"])
+        assert await counts(client) == [2]
 
 
 @pytest.mark.slow
