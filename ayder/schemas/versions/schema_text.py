@@ -1,4 +1,4 @@
-r"""Normalises schema text from editors, shells and older clients: strips byte-order marks and undoes extra JSON encoding.
+r"""Normalises schema text from editors, shells and scripts: strips byte-order marks and undoes extra JSON encoding.
 
 A schema is usually sent as a string within a JSON request, and it is easy to encode it once too often. All of these therefore
 mean the same::

@@ -52,7 +52,7 @@ class Queries(Feature):
     async def create_aggregate(self):
         self.table = f"clicks-{next(self.app.numbers)}"
         self.counts = Counter(click["user"] for clicks in self.retained for click in clicks)
-        query = {"source": {"topic": "clicks"}, "aggregate": {"group_by": ["user"]}, "into": {"kv": self.table}}
+        query = {"source": {"topic": "clicks"}, "aggregate": {"group_by": ["user", "tags"]}, "into": {"kv": self.table}}
         await self.api("PUT", "/streams/clicks-by-user", query)
 
     async def replace_aggregate(self):
@@ -65,6 +65,7 @@ class Queries(Feature):
             for _ in range(self.random.randint(1, 8))
         ]
         for click in clicks:
+            click["tags"] = [{"of": click["user"]}]
             click["seen"] = self.random.choice([FUTURE_MS, *range(max(0, self.newest_ms - 4), self.newest_ms + 5)])
         for click in clicks[1:]:
             click["day"] = "2026-03-01T00:00:00.000Z"
@@ -119,7 +120,7 @@ class Queries(Feature):
         join = {
             "left": {"topic": "clicks", "limit": 100_000}, "right": {"topic": "people"},
             "on": {"left_keys": ["user", "day"], "right_keys": ["user", "day"]},
-            "join": {"type": "left", "include_without_key": True},
+            "join": {"type": "left"},
             "window": {"left_time_field": "at", "right_time_field": "at"},
             "emit": {"left_fields": ["id"], "max_rows": 100_000},
         }  # fmt: skip
@@ -135,7 +136,7 @@ class Queries(Feature):
             assert status["state"] == "running", f"a continuous query failed: {status}"
         assert set(STREAMS) <= {one["stream"] for one in (await self.api("GET", "/streams"))["streams"]}
         rows = [entry.json() async for entry in self.client.kv(self.table).items()]
-        assert {row["group"]["user"]: row["count"] for row in rows} == self.counts
+        assert {row["group"]["tags"][0]["of"]: row["count"] for row in rows} == self.counts
         assert sorted([record.json()["id"] async for record in self.client.topic("clicks.large").read()]) == self.large
         for table, expected in (("clicks.timed", self.on_time), ("clicks.forecast", self.forecast)):
             windows = [entry.json() async for entry in self.client.kv(table).items()]
