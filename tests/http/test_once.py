@@ -215,6 +215,18 @@ async def test_no_stored_response_keeps_erased_data(tmp_path):
         assert holding(tmp_path, b"private-") == []
 
 
+async def test_a_warning_that_quotes_a_record_is_not_stored():
+    async with running() as client:
+        await client.produce("t", b'{"amount":"private"}')
+        query = {
+            "source": {"topic": "t"},
+            "aggregate": {"measures": [{"op": "sum", "field": "amount"}]},
+            "into": {"topic": "out"},
+        }
+        assert "private" in str(await keyed(client, "PUT", "/streams/q", query))
+        assert await keyed(client, "PUT", "/streams/q", query) == {"ok": True, "stream": "q", "created": True, "duplicate": True}
+
+
 @pytest.mark.parametrize(("setting", "level"), [("auto", b"9"), ("manual", b"8")])
 async def test_health_reports_the_feature_level(setting, level):
     async with running(cluster__raise_feature_level=setting) as client:

@@ -72,6 +72,21 @@ class Cell:
             extension = {"receipts": receipts, "lease_ms": _LOST_LEASE_MS}
             post(self.node.url + path.removesuffix("receive") + "extend", extension)
 
+    def write_when_lost(self, write):
+        """Call ``write`` between a write whose response is lost and its retry. The result calls it if that has not happened."""
+        pending = [write]
+
+        def ensure_written():
+            if pending:
+                pending.pop()()
+
+        def on_lost(_body):
+            if not self.proxy.victim.startswith("GET"):
+                ensure_written()
+
+        self.proxy.on_lost = on_lost
+        return ensure_written
+
     # -- the state at the node --
     def fill(self, order=None, values=VALUES, **settings):
         """Store ``values`` under one key, in a topic of one partition. With an ``order``, also configure the queue."""

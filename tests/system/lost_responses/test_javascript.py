@@ -14,7 +14,6 @@ from tests.support.waiting import LONG_LEASE_S
 from tests.system.javascript.programs import HERE
 from tests.system.lost_responses.cell import VALUES, Cell
 from tests.system.lost_responses.table import RESPONSE_FAULTS, row
-from tests.system.lost_responses.test_operator_calls import write_when_lost
 
 LEASE = f"const leaseMs = {LONG_LEASE_S * 1000};"
 NO_DEADLINES = f'(await import("{(HERE / "scenario_helpers.mjs").as_uri()}")).stopClock();'
@@ -241,7 +240,7 @@ def test_an_administrative_request_with_a_key_spares_later_work(cell, kind):
         cell.direct.group(cell.name).seek(cell.name, -1)
 
     cell.fill("none", ["old"])
-    ensure_written = write_when_lost(cell, write_later) if cell.fault in RESPONSE_FAULTS else write_later
+    ensure_written = cell.write_when_lost(write_later) if cell.fault in RESPONSE_FAULTS else write_later
     request = json.dumps(ADMINISTRATIVE_REQUESTS[kind]).replace("NAME", cell.name)
     cell.js(f"const [method, path, body] = {request}; await bus.request(method, path, {{ body, idempotencyKey: name }});")
     ensure_written()

@@ -10,22 +10,6 @@ BOTH = ("drop-response", "last")
 UNKNOWN = 3
 
 
-def write_when_lost(cell, write):
-    """Call ``write`` between a write whose response is lost and its retry. The result calls it if that has not happened."""
-    pending = [write]
-
-    def ensure_written():
-        if pending:
-            pending.pop()()
-
-    def on_lost(_body):
-        if not cell.proxy.victim.startswith("GET"):
-            ensure_written()
-
-    cell.proxy.on_lost = on_lost
-    return ensure_written
-
-
 def call(cell, caller, function, command):
     """Call ``function(client, name)``, or run ``command`` with ``NAME`` filled in. Return whether the outcome is known."""
     if caller == "cli":
@@ -66,7 +50,7 @@ def cases(actions, commands_in_ci=()):
 def test_a_retry_succeeds_and_spares_later_records(cell, action, caller):
     function, command, kept = RETRIED[action]
     cell.fill("none", ["0", "1"])
-    ensure_written = write_when_lost(cell, lambda: cell.topic.send("later"))
+    ensure_written = cell.write_when_lost(lambda: cell.topic.send("later"))
     assert call(cell, caller, function, command)
     ensure_written()
     assert cell.unread() == [*kept, "later"]
@@ -81,7 +65,7 @@ def test_a_retried_purge_does_not_bring_back_a_later_job(cell):
         cell.queue.run(lambda job: cell.started.append(job.text), follow=False)
 
     cell.fill("none")
-    ensure_written = write_when_lost(cell, finish_a_job)
+    ensure_written = cell.write_when_lost(finish_a_job)
     cell.cli("queue", "purge", cell.name, cell.name)
     ensure_written()
     assert cell.started == ["later"]
@@ -117,7 +101,7 @@ def test_a_deletion_spares_a_successor(cell, action, caller):
     create_everything(cell, "key")
     is_response_lost = cell.fault in RESPONSE_FAULTS
     if is_response_lost:
-        write_when_lost(cell, lambda: create_everything(cell, "none"))
+        cell.write_when_lost(lambda: create_everything(cell, "none"))
     assert call(cell, caller, *DELETIONS[action])
     if not is_response_lost:
         create_everything(cell, "none")
@@ -135,7 +119,7 @@ def test_a_discard_spares_a_later_dead_letter(cell, has_later_failure):
     fail("old")
     later = ["later"] if has_later_failure and cell.fault in RESPONSE_FAULTS else []
     if later:
-        write_when_lost(cell, lambda: fail("later"))
+        cell.write_when_lost(lambda: fail("later"))
     assert call(cell, "cli", None, "queue discard NAME NAME --all")
     assert [job.preview for job in cell.queue.list_jobs("dead")] == later
 
@@ -145,7 +129,7 @@ def test_a_discard_spares_a_later_dead_letter(cell, has_later_failure):
 def test_an_erasure_spares_later_records(cell, caller):
     cell.fill(values=["private"])
     is_response_lost = cell.fault in RESPONSE_FAULTS
-    ensure_written = write_when_lost(cell, lambda: cell.topic.send("later", key="k") if is_response_lost else None)
+    ensure_written = cell.write_when_lost(lambda: cell.topic.send("later", key="k") if is_response_lost else None)
     assert call(cell, caller, lambda client, name: client.erase("k", name), "erase k -t NAME")
     ensure_written()
     assert cell.stored() == (["", "later"] if is_response_lost else [""])
