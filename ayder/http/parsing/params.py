@@ -110,11 +110,6 @@ class Query:
     def __init__(self, raw: bytes) -> None:
         self._values = parse_query(raw) if raw else {}
 
-    def require_value(self, name: str, message: str) -> None:
-        """Reject the request if the parameter is present but empty. Use this where treating it as absent would be unsafe."""
-        if self._values.get(name.encode()) == b"":
-            raise invalid(name, f"must not be empty: {message}")
-
     def integer(self, name: str, default: int | None = None, *, least: int = 0, most: int = _INT64_MAX) -> int | None:
         """Return a decimal integer from ``least`` to ``most`` inclusive, or ``default`` if the parameter is absent or empty."""
         raw = self._values.get(name.encode(), b"")

@@ -11,7 +11,6 @@ import pytest
 from ayder.config.auth_settings import SCOPE, AccessKeyConfig
 from ayder.http.authentication.auth import Principal
 from ayder.http.handlers import erase
-from ayder.http.parsing.shared_parameters import NAME_LIMIT
 from ayder.http.routes import table
 from ayder.http.sqs.dispatch import OPERATIONS
 from tests.http.access import two_teams
@@ -85,7 +84,7 @@ async def test_lists_and_suggestions_leave_out_the_other_team(tmp_path):
     async with shared_node(tmp_path) as (operator, red):
         for team in TEAMS:
             await operator.post("/broker/commit", filled(two_teams.COMMIT, team) | {"group": "shared"})
-        targets = [route.template + "?limit=1" * (NAME_LIMIT in route.parameters) for route in routes_in(LISTS)]
+        targets = [f"{route.template}?limit=1" for route in routes_in(LISTS)]
         for target in (*targets, "/broker/groups/shared", "/broker/records?topics=*"):
             assert b"blue" in (await operator.call("GET", target, ok=200)).body
             shown = (await red.call("GET", target, ok=200)).body
