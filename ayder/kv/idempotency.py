@@ -90,10 +90,7 @@ class WindowLimits(NamedTuple):
     entries: int
     maximum_ms: int
     minimum_s: int = 0
-    """Minimum time, in seconds, that a key is kept.
-
-    Releases before 0.3.0 ignore this field, and would evict different keys. It is therefore 0 until every member is upgraded.
-    """
+    """Minimum time, in seconds, that a key is kept."""
 
     def keeps(self, held: int, age_ms: int) -> bool:
         """Return whether a namespace's oldest key may stay when a new key is added.

@@ -11,7 +11,7 @@ UNAVAILABLE: Final = "unavailable"
 OTHER: Final = "other"
 
 
-class Failure(NamedTuple):
+class FailureReport(NamedTuple):
     """A worker's report of a failed attempt. An expired lease is a failure with no reason and no cause."""
 
     reason: str = ""

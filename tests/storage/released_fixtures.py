@@ -21,6 +21,7 @@ from tests.storage.write_fixture import (
     level_6_contents,
     level_7_contents,
     level_8_contents,
+    level_9_contents,
 )
 from tests.support.in_process import Client
 from tests.support.releases import version_key
@@ -29,7 +30,13 @@ RELEASES = sorted((path.name for path in FIXTURES.iterdir()), key=version_key)
 
 
 def expected_of(release: str) -> Any:
-    return msgspec.json.decode((FIXTURES / release / "expected.json").read_bytes())
+    """Return what a release read from its own data, without its versions of the query rules, which are converted."""
+    expected = msgspec.json.decode((FIXTURES / release / "expected.json").read_bytes())
+    for query in (expected.get("level 3", {}).get("query", {}), expected.get("level 6", {})):
+        query.pop("rules", None)
+    if "level 5" in expected:
+        expected["level 5"] = expected["level 5"][-1:]
+    return expected
 
 
 @pytest.fixture
@@ -75,3 +82,5 @@ async def check(client: Client, expected: Any, *, later: bool) -> None:
         assert await level_7_contents(client) == expected["level 7"]
     if "level 8" in expected:
         assert await level_8_contents(client) == expected["level 8"]
+    if "level 9" in expected:
+        assert await level_9_contents(client) == expected["level 9"]

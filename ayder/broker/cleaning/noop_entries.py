@@ -6,7 +6,7 @@ itself, or be unable to free any. So there is one rule, counted in rounds of the
 
 * An idle leader appends an entry in each of the first ``_ROUNDS_AFTER_DELETION`` rounds.
 * After those, it does so only while a follower's disk is full, and at doubling intervals, so that the entries cannot use up that
-  follower's reserve. Before 0.12.0, a follower reports free space only after a write.
+  follower's reserve.
 """
 
 from __future__ import annotations

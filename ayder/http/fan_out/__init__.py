@@ -9,6 +9,5 @@ polls. Read ``records.py`` first.
 
 A stream that sleeps is not woken to send a heartbeat: its connection does that (``feeds.py``).
 
-Streams, reads, queues and webhooks share the filters in ``model/matching.py``. The Python client repeats them in
-``client/filters.py``, for older nodes.
+Streams, reads, queues and webhooks share the filters in ``model/matching.py``.
 """

@@ -40,7 +40,7 @@ class QueueMemoryGuard:
 
     _meter: MemoryMeter
     _state: StateMachine
-    advice: Callable[[int], str] = attrs.field(default=lambda _queue_bytes: "", init=False)
+    _advice: Callable[[int], str]
     """Given the memory of all queues, returns what uses the node's memory, and how to free some."""
     _records_left: int = attrs.field(default=0, init=False)
     """Number of records that any queue may park before the next measurement."""
@@ -100,5 +100,5 @@ class QueueMemoryGuard:
         self._has_half_margin = free_bytes >= margin_bytes // 2
         self._problem = (
             "queues read no further delayed jobs, because the next checkpoint would take the leader too close to its memory "
-            f"limit of {self._meter.limit_bytes >> 20:,} MiB; no job is lost. {self.advice(queue_bytes)}"
+            f"limit of {self._meter.limit_bytes >> 20:,} MiB; no job is lost. {self._advice(queue_bytes)}"
         )

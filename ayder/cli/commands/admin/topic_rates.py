@@ -47,7 +47,6 @@ def _list_others(node: Node, in_metrics: _Counters) -> _Counters | None:
     except AyderError:  # the metrics need neither a topic scope nor a leader, so they are still worth showing
         return None
     named = {_OTHER, *in_metrics}
-    # Releases before 0.13.0 ignore the parameter.
     return {topic["topic"]: Counter(topic["traffic"]) for topic in topics if "traffic" in topic and topic["topic"] not in named}
 
 

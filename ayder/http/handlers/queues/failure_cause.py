@@ -6,7 +6,7 @@ from typing import Final
 
 from ayder.http.messages import Request
 from ayder.http.parsing.parameter_types import Header
-from ayder.model.failures import DISK_FULL, OTHER, UNAVAILABLE, Failure
+from ayder.model.failures import DISK_FULL, OTHER, UNAVAILABLE, FailureReport
 
 FAILURE_CAUSE: Final = Header(
     "Ayder-Failure-Cause", "`disk_full`, `unavailable` or `other`. It decides whether an attempt counts on a full disk"
@@ -20,6 +20,6 @@ def warn_of_unknown_cause(request: Request) -> None:
         request.warn(b"Ayder-Failure-Cause is not disk_full, unavailable or other, so it counts as other")
 
 
-def failure_of(request: Request, reason: str) -> Failure:
+def failure_of(request: Request, reason: str) -> FailureReport:
     cause = FAILURE_CAUSE.read(request) or b""
-    return Failure(reason, cause.decode("latin-1"))
+    return FailureReport(reason, cause.decode("latin-1"))

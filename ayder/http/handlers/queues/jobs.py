@@ -53,7 +53,7 @@ from ayder.http.parsing.parameter_types import Flag, Limit, Text
 from ayder.http.parsing.params import Query, decode_struct, invalid
 from ayder.http.router import Audit, Route, Scope
 from ayder.model.errors import AyderError, ErrorCode
-from ayder.model.failures import OTHER, Failure
+from ayder.model.failures import OTHER, FailureReport
 from ayder.model.job_refusals import explain_refusal
 from ayder.model.queue_ops import QueueOpKind
 from ayder.model.records import partition_uid
@@ -228,7 +228,9 @@ async def _dead_letter_jobs(context: Context, topic: Topic, queue: Queue, positi
         else:
             reasons[position] = _NOT_LEASED
     begin()
-    result = await context.queues.dead_letter(queue, topic, ranges, Failure(reason or "dead-lettered by an operator", OTHER))
+    result = await context.queues.dead_letter(
+        queue, topic, ranges, FailureReport(reason or "dead-lettered by an operator", OTHER)
+    )
     reasons.update({Position(partition, offset): why for partition, _, offset, why in result.rejected})
     refused = [Refusal(**entry) for entry in rejected_jobs(reasons, len(positions))]
     return json_response(api.DeadLettered(ok=True, dead=result.dead, refused=refused))
