@@ -15,6 +15,7 @@ import msgspec
 import trio
 
 from ayder.broker.state.machine import StateMachine
+from ayder.broker.writing.links import Rows, TopicLink, is_stored, store_link
 from ayder.broker.writing.transaction_operations import NoErasure
 from ayder.http.context import Context
 from ayder.http.handlers.transaction_plan import Plan
@@ -24,7 +25,6 @@ from ayder.model.errors import AyderError, ErrorCode
 from ayder.model.records import check_name, topic_of
 from ayder.storage.interface import KvDamaged
 from ayder.streams.continuous.deletion_chains import require_sound_pipeline
-from ayder.streams.continuous.links import Rows, TopicLink, key_of_link, store_link
 from ayder.streams.continuous.pipelines import Pipeline, Tombstones, stored_mark
 from ayder.streams.continuous.state_store import kv_command
 
@@ -121,4 +121,4 @@ def _new_links(state: StateMachine, plan: Plan) -> list[TopicLink]:
         else:
             links.append(TopicLink(source_id, output_id, description.rows))
             links += [TopicLink(other, output_id, Rows.JOINED) for other in joined]
-    return [link for link in links if state.kv.get(key_of_link(link)) is None]
+    return [link for link in links if not is_stored(state.kv, link)]

@@ -15,6 +15,7 @@ import trio
 
 from ayder.broker.state.machine import StateMachine
 from ayder.broker.time_slices import TimeSlice
+from ayder.broker.writing.links import Link, QueryLink, TopicLink, key_of_link, stored_links
 from ayder.broker.writing.proposer import Proposer
 from ayder.kv.commands import encode_delete, namespace_prefix
 from ayder.model.commands import KV_DELETE
@@ -22,7 +23,6 @@ from ayder.model.errors import AyderError
 from ayder.schemas.errors import SpecRefused
 from ayder.storage.interface import KvDamaged
 from ayder.streams.continuous.erasure_notes import unclaimed_notes
-from ayder.streams.continuous.links import Link, QueryLink, TopicLink, key_of_link, stored_links
 from ayder.streams.continuous.pipelines import marks
 from ayder.streams.continuous.plan import decode_spec
 from ayder.streams.continuous.spec import table_of
@@ -62,7 +62,7 @@ class LinkSweeper:
         yield from (mark.key for mark in marks(state) if not mark.exists(state))
 
         # A deleted topic still leads to whatever was made from it.
-        links = list(stored_links(state))
+        links = list(stored_links(state.kv))
         sources = {source for link in links for source in _sources_of(link)}
         needed = sources.union(state.catalogue.by_id, *(stream.topic_ids for stream in state.streams.by_name.values()))
         for link in links:

@@ -8,10 +8,11 @@ from contextlib import suppress
 from typing import Final, NamedTuple
 
 from ayder.broker.state.machine import StateMachine
+from ayder.broker.state.streams import Stream
+from ayder.broker.writing.links import QueryLink, Rows, TopicLink, stored_links
 from ayder.schemas.errors import SpecRefused
-from ayder.streams.continuous.links import QueryLink, Rows, TopicLink, link_of, stored_links
 from ayder.streams.continuous.plan import decode_spec
-from ayder.streams.continuous.spec import StreamJoin, StreamQuery, key_paths, table_of
+from ayder.streams.continuous.spec import StreamJoin, StreamQuery, key_paths, sources_of, table_of
 
 Place = int | str
 """The id of a topic, or the namespace of a table."""
@@ -58,7 +59,7 @@ class Routes:
         for stream in state.streams.by_name.values():
             with suppress(SpecRefused):  # it was written by another release, and cannot run on this node
                 self._add_query(link_of(state, stream), stream.incarnation)
-        for link in stored_links(state):
+        for link in stored_links(state.kv):
             if isinstance(link, TopicLink):
                 self._by_source[link.source].append(link)
             else:
@@ -71,7 +72,8 @@ class Routes:
         for source_id, name in {(queue.topic_id, queue.settings.dead_letter) for queue in state.queues.by_id.values()}:
             topic = state.catalogue.by_name.get(name)
             for output_id in ids_by_name[name] + ([] if topic is None else [topic.topic_id]):
-                self._by_source[source_id].append(TopicLink(source_id, output_id, Rows.UNCHANGED))
+                if (link := TopicLink(source_id, output_id, Rows.UNCHANGED)) not in self._by_source[source_id]:
+                    self._by_source[source_id].append(link)
 
     def _add_query(self, link: QueryLink, incarnation: int | None) -> None:
         spec = decode_spec(link.definition)
@@ -107,6 +109,20 @@ class Routes:
                 seen.update(new)
                 reached += new
         return reached
+
+
+def link_of(state: StateMachine, stream: Stream) -> QueryLink:
+    """Return the link of an existing query. Raises ``SpecRefused``."""
+    spec = decode_spec(stream.spec)
+    catalogue = state.catalogue
+    source_ids = []
+    for side, source in enumerate(sources_of(spec)):
+        read = [topic_id for topic_id in sorted(stream.topic_ids) if side in stream.sides_of({topic_id})]
+        topic = catalogue.by_name.get(source.topic)
+        source_ids.append(tuple(read or ([] if topic is None else [topic.topic_id])))
+    output_ids = catalogue.ids_named(filter(None, [spec.into.topic]))
+    late_ids = catalogue.ids_named(filter(None, [spec.into.late]))
+    return QueryLink(stream.spec, tuple(source_ids), tuple(output_ids), tuple(late_ids))
 
 
 def keeps_keys(route: Route) -> bool:

@@ -26,6 +26,7 @@ import trio
 
 from ayder.broker.reading.record_reader import Fetcher
 from ayder.broker.state.machine import StateMachine
+from ayder.broker.writing.links import Rows, TopicLink
 from ayder.kv.commands import encode_delete, namespace_prefix
 from ayder.model.commands import KV_DELETE
 from ayder.model.errors import AyderError
@@ -37,7 +38,6 @@ from ayder.streams.continuous.erased_rows import RowCleaner
 from ayder.streams.continuous.erased_values import ErasedKeys, split_key, stored_fields
 from ayder.streams.continuous.erasure_notes import Reason
 from ayder.streams.continuous.join import ContinuousJoin
-from ayder.streams.continuous.links import Rows, TopicLink
 from ayder.streams.continuous.plan import build_machine
 from ayder.streams.continuous.row_check import RowCheck
 from ayder.streams.continuous.spec import RULES, StreamJoin, StreamQuery, is_grouped, key_paths
@@ -94,8 +94,13 @@ class Tracer:
                 findings.erase_keys(topic_id, self._keys)
             self._joins = [link for namespace in namespaces for link in self._links_of_table(namespace)]
             await self._visit_all()
-            if rekeyed.isdisjoint(findings.keys):  # otherwise a topic has two routes, and one was followed by key too early
+
+            # Start again if a topic was erased by key before another route turned out to re-key it, or if a join that an earlier
+            # erasure could not check is covered this time.
+            covered = {place for place, reason in unchecked.items() if reason is Reason.JOINED and place in findings.keys}
+            if rekeyed.isdisjoint(findings.keys) and not covered:
                 return findings
+            unchecked = {place: reason for place, reason in unchecked.items() if place not in covered}
 
     async def _visit_all(self) -> None:
         findings = self._findings

@@ -9,6 +9,7 @@ from __future__ import annotations
 import logging
 import re
 from collections.abc import Iterator, Mapping, Sequence
+from contextlib import suppress
 from typing import Final, NamedTuple
 
 import attrs
@@ -24,6 +25,7 @@ from ayder.broker.time_slices import TimeSlice
 from ayder.broker.writing.disk_admission import Purpose
 from ayder.broker.writing.entry_size import EntryTooLarge
 from ayder.broker.writing.erased_copies import Copy
+from ayder.broker.writing.links import Rows, TopicLink, is_stored, store_link
 from ayder.broker.writing.proposer import Proposer
 from ayder.broker.writing.topic_rules import TopicRules, TopicWrite
 from ayder.config.settings import TopicsConfig
@@ -34,7 +36,7 @@ from ayder.model.queue_ops import QUEUE_HEAD, QueueOp, QueueOpKind, encode_op
 from ayder.model.records import TOMBSTONE_HEADER, Record, partition_of, partition_uid
 from ayder.model.redriven import FROM_PRODUCER, ONLY_FOR
 from ayder.model.runs import decode_headers, encode_headers, encode_records
-from ayder.storage.interface import LogStore
+from ayder.storage.interface import KvDamaged, LogStore
 
 logger = logging.getLogger("ayder.queues")
 
@@ -238,6 +240,15 @@ class DeadLetterWriter:
             await self._proposer.ensure_topic(self._proposer.creation_of(name, len(origin.partitions), storage="sealed"))
         return self._state.catalogue.require(name)
 
+    async def target_of(self, queue: Queue, origin: Topic) -> Topic:
+        """Like ``dead_letter_topic``, before a write. Erasures then reach that topic even after the queue is deleted."""
+        target = await self.dead_letter_topic(queue.settings.dead_letter, origin)
+        link = TopicLink(origin.topic_id, target.topic_id, Rows.UNCHANGED)
+        with suppress(KvDamaged):  # a damaged KV store must not stop the queue, and a later dead letter stores the link
+            if not is_stored(self._state.kv, link):
+                await store_link(self._proposer, link, Purpose.PROGRESS)
+        return target
+
     async def move_to_dead_letter(
         self, queue: Queue, origin: Topic, held: Sequence[tuple[LeasedRecord, int]], reason: str
     ) -> int:
@@ -246,7 +257,7 @@ class DeadLetterWriter:
         ``held`` pairs each record with its number of attempts. If this raises ``AyderError``, each record is still pending in
         exactly one of the two topics.
         """
-        target = await self.dead_letter_topic(queue.settings.dead_letter, origin)
+        target = await self.target_of(queue, origin)
         records = await self.build_dead_letters(queue, origin, target, held, reason)
         return await self._move(queue, [letter for letter, _ in held], QueueOpKind.DEAD_LETTER, target, records)
 

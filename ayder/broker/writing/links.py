@@ -1,8 +1,8 @@
-"""Remembers where the rows of pipelines and deleted queries came from, so that an erasure can follow them.
+"""Remembers where the records of a topic or table came from, so that an erasure can follow them (``streams/erasing``).
 
-A pipeline runs in a client, and a continuous query can be deleted, but their output stays. A *link* names such an input and
-output. It is an internal KV key with a JSON value, which the previous release stores like any other, and so needs no feature
-level. ``link_sweeper.py`` deletes it once the output is gone.
+A pipeline runs in a client, and a continuous query or a queue can be deleted, but their output stays. A *link* names such an
+input and output. It is an internal KV key with a JSON value, which the previous release stores like any other, and so needs no
+feature level. ``streams/continuous/link_sweeper.py`` deletes it once the output is gone.
 """
 
 from __future__ import annotations
@@ -14,16 +14,15 @@ from typing import Final
 
 import msgspec
 
-from ayder.broker.state.machine import StateMachine
-from ayder.broker.state.streams import Stream
 from ayder.broker.writing.disk_admission import Purpose
 from ayder.broker.writing.proposer import Proposer
-from ayder.kv.commands import LINKS, namespace_prefix
-from ayder.schemas.decoding import INT64_MAX
-from ayder.streams.continuous.plan import decode_spec
-from ayder.streams.continuous.spec import sources_of
-from ayder.streams.continuous.state_store import kv_command, state_pages
+from ayder.kv.commands import ANY_VERSION, LINKS, encode_put, namespace_prefix
+from ayder.kv.state_machine import KvStateMachine
+from ayder.model.commands import KV_PUT
 
+_ANY_REVISION: Final = (1 << 63) - 1
+_PAGE_ENTRIES: Final = 200
+_PAGE_BYTES: Final = 256 << 10
 _PREFIX: Final = namespace_prefix(LINKS)
 
 
@@ -59,26 +58,12 @@ class QueryLink(msgspec.Struct, frozen=True, tag="query"):
     """For each source, the topics that have had its name and that the query has read, or will read."""
     output_ids: tuple[int, ...]
     late_ids: tuple[int, ...]
-    revision: int = INT64_MAX
+    revision: int = _ANY_REVISION
     """The KV store's revision when the query was deleted. A row with a later version was written by someone else."""
 
 
 Link = TopicLink | QueryLink
 _decode: Final = msgspec.json.Decoder(Link).decode
-
-
-def link_of(state: StateMachine, stream: Stream) -> QueryLink:
-    """Return the link of an existing query. Raises ``SpecRefused``."""
-    spec = decode_spec(stream.spec)
-    catalogue = state.catalogue
-    source_ids = []
-    for side, source in enumerate(sources_of(spec)):
-        read = [topic_id for topic_id in sorted(stream.topic_ids) if side in stream.sides_of({topic_id})]
-        topic = catalogue.by_name.get(source.topic)
-        source_ids.append(tuple(read or ([] if topic is None else [topic.topic_id])))
-    output_ids = catalogue.ids_named(filter(None, [spec.into.topic]))
-    late_ids = catalogue.ids_named(filter(None, [spec.into.late]))
-    return QueryLink(stream.spec, tuple(source_ids), tuple(output_ids), tuple(late_ids))
 
 
 def key_of_link(link: Link) -> bytes:
@@ -88,13 +73,21 @@ def key_of_link(link: Link) -> bytes:
     return _PREFIX + hashlib.blake2b(msgspec.json.encode(link), digest_size=16).digest()
 
 
-def stored_links(state: StateMachine) -> Iterator[Link]:
+def is_stored(store: KvStateMachine, link: Link) -> bool:
     """Raises ``KvDamaged``."""
-    for entries in state_pages(state.kv, _PREFIX):
-        for entry in entries:
-            yield _decode(entry.value)
+    return store.get(key_of_link(link)) is not None
+
+
+def stored_links(store: KvStateMachine) -> Iterator[Link]:
+    """Raises ``KvDamaged``."""
+    after: bytes | None = b""
+    while after is not None:
+        page = store.page(_PREFIX, after, _PAGE_ENTRIES, _PAGE_BYTES)
+        yield from (_decode(entry.value) for entry in page.entries)
+        after = page.next_after
 
 
 async def store_link(proposer: Proposer, link: Link, purpose: Purpose = Purpose.DATA) -> None:
     """Raises ``AyderError``."""
-    await proposer.execute_encoded(*kv_command(key_of_link(link), msgspec.json.encode(link)), purpose=purpose)
+    body = encode_put(key_of_link(link), msgspec.json.encode(link), ANY_VERSION, ttl_ms=0)
+    await proposer.execute_encoded(KV_PUT, body, purpose=purpose)
