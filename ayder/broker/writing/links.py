@@ -62,7 +62,14 @@ class QueryLink(msgspec.Struct, frozen=True, tag="query"):
     """The KV store's revision when the query was deleted. A row with a later version was written by someone else."""
 
 
-Link = TopicLink | QueryLink
+class Mirror(msgspec.Struct, frozen=True, tag="mirror"):
+    """A field that has held the key of a topic's records, and from which a query has built the keys of its rows."""
+
+    topic_id: int
+    path: str
+
+
+Link = TopicLink | QueryLink | Mirror
 _decode: Final = msgspec.json.Decoder(Link).decode
 
 

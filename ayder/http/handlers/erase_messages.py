@@ -43,8 +43,8 @@ _REASONS: Final = {
     Reason.UNKNOWN: "a pipeline of an earlier release has written its rows",
 }
 _UNCHECKED_ADVICE: Final = (
-    "If such a topic has the person's keys, name it too. Otherwise delete these outputs, build them again from their sources, "
-    "and repeat the erasure"
+    "If such an output has the person's keys, name the topic in topics, or the rows in stored. Otherwise delete it, build it "
+    "again from its source, and repeat the erasure"
 )
 
 

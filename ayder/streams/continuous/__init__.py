@@ -13,6 +13,9 @@ read.
 * ``erasure_fence`` stops a query before it would write erased data, and ``memory_guard`` before it would exhaust the node's
   memory.
 * ``migration`` converts what earlier releases have stored.
+* ``erasure`` removes erased keys from a query's state and table. ``key_fields`` and ``mirrors`` decide which fields hold them,
+  and ``erasure_notes`` passes that on.
+* ``pipelines`` has the marks of SQL pipelines, and ``deletion_chains`` refuses the chains that would lose deletions.
 * ``missing_fields`` warns of the fields that later versions of a schema lack.
 
 In names and in the HTTP API, a continuous query is called a *stream*. Its *table* is the KV namespace to which it writes rows.

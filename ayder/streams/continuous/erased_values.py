@@ -8,7 +8,7 @@ namespace that it writes rows to) or into its groups. ``erasure.py`` scans both,
   origin of their values is not tracked.
 * Other rows lose such values from the results of the ``list`` aggregate.
 
-This applies only to the fields that hold the record key (``erasing/key_fields.py``), so each field has its own ``ErasedKeys``.
+This applies only to the fields that hold the record key (``key_fields.py``), so each field has its own ``ErasedKeys``.
 """
 
 from __future__ import annotations

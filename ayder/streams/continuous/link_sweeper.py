@@ -15,7 +15,7 @@ import trio
 
 from ayder.broker.state.machine import StateMachine
 from ayder.broker.time_slices import TimeSlice
-from ayder.broker.writing.links import Link, QueryLink, TopicLink, key_of_link, stored_links
+from ayder.broker.writing.links import Link, Mirror, QueryLink, TopicLink, key_of_link, stored_links
 from ayder.broker.writing.proposer import Proposer
 from ayder.kv.commands import encode_delete, namespace_prefix
 from ayder.model.commands import KV_DELETE
@@ -66,7 +66,7 @@ class LinkSweeper:
         sources = {source for link in links for source in _sources_of(link)}
         needed = sources.union(state.catalogue.by_id, *(stream.topic_ids for stream in state.streams.by_name.values()))
         for link in links:
-            if needed.isdisjoint(_topics_written(link)) and not (isinstance(link, QueryLink) and self._may_have_rows(link)):
+            if needed.isdisjoint(_topics_of(link)) and not (isinstance(link, QueryLink) and self._may_have_rows(link)):
                 yield key_of_link(link)
 
     def _may_have_rows(self, link: QueryLink) -> bool:
@@ -81,10 +81,13 @@ class LinkSweeper:
 
 
 def _sources_of(link: Link) -> Collection[int | str]:
-    if isinstance(link, TopicLink):
-        return [link.source]
-    return [topic_id for of_side in link.source_ids for topic_id in of_side]
+    if isinstance(link, QueryLink):
+        return [topic_id for of_side in link.source_ids for topic_id in of_side]
+    return [link.source] if isinstance(link, TopicLink) else []
 
 
-def _topics_written(link: Link) -> Collection[int]:
-    return [link.output_id] if isinstance(link, TopicLink) else [*link.output_ids, *link.late_ids]
+def _topics_of(link: Link) -> Collection[int]:
+    """Return the topics for whose sake a link is kept."""
+    if isinstance(link, QueryLink):
+        return [*link.output_ids, *link.late_ids]
+    return [link.topic_id] if isinstance(link, Mirror) else [link.output_id]

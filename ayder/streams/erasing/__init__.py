@@ -5,8 +5,7 @@ The records with an erased key are *the person's*. Queries, pipelines and queues
 
 * ``readers.py`` waits for the readers that have read a key but not its tombstone.
 * ``routes.py`` lists what is made from each topic.
-* ``search.py`` reads records, within a limit.
-* ``key_fields.py`` finds out which fields hold the record key.
+* ``findings.py`` collects what must be erased.
 * ``expected_rows.py`` computes the rows that a query has made of given records.
 * ``preparation.py`` stops the writers meanwhile, and carries out the steps that precede the erasure's command.
 

@@ -15,10 +15,10 @@ import msgspec
 
 from ayder.streams.aggregation.json_rows import stored_text_of
 from ayder.streams.continuous.join import ContinuousJoin
+from ayder.streams.continuous.record_search import Columns, feed
 from ayder.streams.continuous.row_check import RowCheck
 from ayder.streams.continuous.spec import StreamQuery
 from ayder.streams.continuous.steps import MAX_RECORD_KEY_BYTES, ContinuousMachine, OutRow, key_of, table_key_of, truncate_key
-from ayder.streams.erasing.search import Columns, feed
 from ayder.streams.join.join_side import Event, JoinSide
 from ayder.streams.join.windowed_join import LEFT, key_parts
 from ayder.streams.machine import Batch

@@ -8,9 +8,9 @@ from collections.abc import Collection, Iterable
 import attrs
 
 from ayder.streams.continuous.erasure_notes import Reason
+from ayder.streams.continuous.record_search import MAX_FOUND, Columns, Found, Stored
 from ayder.streams.continuous.state_store import LogCommand
 from ayder.streams.erasing.routes import Place
-from ayder.streams.erasing.search import MAX_FOUND, Columns, Found, Stored
 
 
 @attrs.define(eq=False)

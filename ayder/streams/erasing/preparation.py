@@ -40,9 +40,9 @@ class Target:
     keys: set[bytes]
     topic_ids: Sequence[int]
     namespaces: Collection[str]
-    """The namespaces of the KV keys."""
+    """The namespaces of the KV keys. Naming a row vouches for its table, which is then never unchecked."""
     names_topics: bool
-    """Whether the topics were named one by one. That vouches for their keys, so such a topic is never unchecked."""
+    """Whether the topics were named one by one. That vouches for them in the same way."""
 
 
 @attrs.frozen
@@ -138,7 +138,7 @@ def _note_of(state: StateMachine, target: Target, findings: Findings) -> Note:
     for incarnation, holds_key in findings.fields.items():
         if names := [name for name, holds in holds_key.items() if not holds]:
             other_fields[incarnation] = names
-    vouched = findings.named if target.names_topics else ()
+    vouched = {*target.namespaces, *(target.topic_ids if target.names_topics else ())}
     unchecked = [
         Unchecked(place, reason)
         for place, reason in findings.unchecked.items()

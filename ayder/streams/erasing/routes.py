@@ -62,7 +62,7 @@ class Routes:
         for link in stored_links(state.kv):
             if isinstance(link, TopicLink):
                 self._by_source[link.source].append(link)
-            else:
+            elif isinstance(link, QueryLink):
                 with suppress(SpecRefused):
                     self._add_query(link, incarnation=None)
 

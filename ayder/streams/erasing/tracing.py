@@ -2,7 +2,7 @@
 
 In each topic that it reaches, the person's records are known in one of two ways:
 
-* *By key*, if every route into the topic keeps the key, or builds it from a field that mirrors the key (``key_fields.py``). This
+* *By key*, if every route into the topic keeps the key, or builds it from a field that mirrors the key. This
   needs no search, and holds for any number of records.
 * *By offset*, if the topic is *re-keyed*. The erased key may then be someone else's, so it is never matched. Instead, the rows
   are recomputed from the person's records in the route's source (``expected_rows.py``), and looked up. A pipeline's rows cannot
@@ -26,7 +26,7 @@ import trio
 
 from ayder.broker.reading.record_reader import Fetcher
 from ayder.broker.state.machine import StateMachine
-from ayder.broker.writing.links import Rows, TopicLink
+from ayder.broker.writing.links import Mirror, Rows, TopicLink, is_stored
 from ayder.kv.commands import encode_delete, namespace_prefix
 from ayder.model.commands import KV_DELETE
 from ayder.model.errors import AyderError
@@ -38,18 +38,17 @@ from ayder.streams.continuous.erased_rows import RowCleaner
 from ayder.streams.continuous.erased_values import ErasedKeys, split_key, stored_fields
 from ayder.streams.continuous.erasure_notes import Reason
 from ayder.streams.continuous.join import ContinuousJoin
+from ayder.streams.continuous.key_fields import KeyFields, key_fields, row_key_paths, texts_in
 from ayder.streams.continuous.plan import build_machine
+from ayder.streams.continuous.record_search import Columns, Found, Stored, find, newest
 from ayder.streams.continuous.row_check import RowCheck
 from ayder.streams.continuous.spec import RULES, StreamJoin, StreamQuery, is_grouped, key_paths
 from ayder.streams.continuous.state_store import state_pages
 from ayder.streams.continuous.steps import MAX_RECORD_KEY_BYTES, StepTooLarge, field_digest, truncate_key
 from ayder.streams.erasing.expected_rows import Expected, rows_of_filter, rows_of_join
 from ayder.streams.erasing.findings import Findings
-from ayder.streams.erasing.key_fields import KeyFields, key_fields, texts_in
 from ayder.streams.erasing.routes import Place, QueryRoute, Routes
-from ayder.streams.erasing.search import Columns, Found, Stored, find, newest
 from ayder.streams.fields.field_names import field_names
-from ayder.streams.join.windowed_join import LEFT
 
 MAX_TABLE_ROWS: Final = 200_000
 """The most rows that are examined in the table of a deleted query."""
@@ -260,10 +259,13 @@ class Tracer:
         """Follow a join, or a filter with ``partition_by``."""
         spec = route.spec
         names = stored_fields(spec)
-        paths = key_paths(spec) if isinstance(spec, StreamQuery) else (spec.on.left if route.side == LEFT else spec.on.right)
+        paths = row_key_paths(spec, route.side)
         self._findings.note_fields(route.incarnation, names, holding=())
         fields = await self._key_fields(source_id, route, paths)
-        indexes = [index for index, path in enumerate(paths) if path in fields.mirroring]
+        mirroring = fields.mirroring
+        if not fields.has_evidence:
+            mirroring = {path for path in paths if is_stored(self._state.kv, Mirror(source_id, path))}
+        indexes = [index for index, path in enumerate(paths) if path in mirroring]
         holding = [names[index] for index in indexes]
         self._findings.note_fields(route.incarnation, names, holding)
 

@@ -1,10 +1,10 @@
-"""Deletions and trace context in SQL: a pipeline by record key passes them on, and other statements warn if they lose some."""
+"""Deletions, erasures and trace context in SQL. Only a pipeline by record key passes deletions on, and the others warn."""
 
 import random
 
 import pytest
 
-from ayder.client import Invalid, Message
+from ayder.client import Incomplete, Invalid, Message
 from tests.client.pipes import Pipe
 from tests.client.sql.lookups import JOIN, Lookup
 
@@ -71,15 +71,55 @@ def test_a_row_that_no_tombstone_would_delete_stops_the_pipeline(pipe, query, me
     assert [record.key for record in pipe.into.read()] == [b"1"]
 
 
-def test_options_that_would_lose_deletions_are_rejected(pipe, ayder):
-    pipe.send(Message({"n": 1}, "a"))
+def test_a_pipeline_by_record_key_cannot_skip_tombstones(pipe):
     with pytest.raises(ValueError, match="cannot also skip"):
         pipe.run(by_record_key=True, skip_tombstones=True)
+
+
+def test_a_deletion_needs_no_value_in_a_topic_with_a_schema(pipe, ayder):
+    pipe.send(Message({"n": 1}, "a"), Message(b"", "a", tombstone=True))
     row = {"type": "record", "name": "Row", "fields": [{"name": "n", "type": "long"}]}
     ayder.api("PUT", f"/schemas/{pipe.name}", {"type": "avro", "schema": row})
     pipe.into.create(1, schema={"name": pipe.name, "encoding": "json"})
-    with pytest.raises(Invalid, match="writes empty tombstones"):
-        pipe.run(by_record_key=True)
+    pipe.run(by_record_key=True)
+    assert written(pipe.into) == [(b"a", b'{"n":1}', {}), (b"a", b"", TOMBSTONE)]
+
+
+@pytest.mark.parametrize("value", [b"", b"null"])
+def test_a_tombstone_without_a_value_gives_no_row_and_a_row_keeps_its_trace_context(pipe, ayder, value):
+    pipe.send(Message({"n": 1}, "a", TRACE), Message(value, "a", tombstone=True))
+    pipe.run("select n from SRC")
+    assert written(pipe.into) == [(b"a", b'{"n":1}', TRACE)]
+    assert len(ayder.sql(f"select n from {pipe.name}").fetchall()) == 1
+
+
+def test_a_plain_pipeline_is_refused_in_front_of_a_table(pipe, ayder):
+    pipe.send(Message({"n": 1}, "a"))
+    pipe.into.create(1)
+    ayder.kv(pipe.name).keep_latest(pipe.into.name)
+    with pytest.raises(Invalid, match=r"by_record_key.*skip_tombstones"):
+        pipe.run()
+    assert written(pipe.into) == []
+    assert pipe.run(skip_tombstones=True).rows == 1
+
+
+@pytest.mark.parametrize("columns", ["*", "user, shop as _key", "user, _key, 5 as _timestamp"])
+def test_an_erasure_removes_the_rows_and_dead_letters_of_its_key_and_no_others(pipe, ayder, columns):
+    pipe.send(Message({"user": 1, "shop": 7}, "1"), Message({"user": 7, "shop": 2}, "7"), Message(b"{", "7"), Message(b"{", "1"))
+    pipe.run(f"select {columns} from SRC", dead_letter=pipe.dead.name)
+    assert "incomplete" not in ayder.erase("7", pipe.name).info
+    assert [record.json()["user"] for record in pipe.into.read() if not record.is_erased] == [1]
+    assert [record.key for record in pipe.dead.read()] == [b"", b"1"]
+
+
+def test_an_erasure_of_a_joined_table_is_incomplete(ayder):
+    lookup = Lookup(ayder)
+    lookup.add_writer()
+    lookup.changes.send({"v": 1}, key="a")
+    lookup.ask()
+    lookup.run(JOIN)
+    with pytest.raises(Incomplete, match="a pipeline has joined"):
+        ayder.erase("a", lookup.changes.name).wait()
 
 
 def test_a_tombstone_that_fails_is_still_one_in_the_dead_letter_topic(pipe):
@@ -92,7 +132,6 @@ def test_a_tombstone_that_fails_is_still_one_in_the_dead_letter_topic(pipe):
 @pytest.mark.parametrize(
     ("message", "options", "words"),
     [
-        (Message({"n": 1}, "a", TRACE), {}, "trace context"),
         (Message({"n": -1}, "a", tombstone=True), {}, "keys are not deleted"),
         (Message({"n": -1}, "a", TRACE), {}, None),
         (Message({"n": 1}, "a", TRACE, tombstone=True), {"skip_tombstones": True}, None),

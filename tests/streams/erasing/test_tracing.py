@@ -76,6 +76,20 @@ async def test_a_field_that_mirrors_the_key_needs_neither_old_records_nor_a_new_
     assert client.node.broker.state.erasures.known[-1].copies == {}
 
 
+async def test_a_query_remembers_which_field_mirrored_the_key_of_a_deleted_topic(client):
+    await query(client, "by_user", "orders", {"kv": "by_user", "partition_by": "user"})
+    await query(client, "by_shop", "orders", {"kv": "by_shop", "partition_by": "shop"})
+    for path in ("/streams/by_user", "/broker/topics/orders"):
+        await client.call("DELETE", path, ok=200)
+    await trio.sleep(3 * SWEEP_INTERVAL_S)
+    assert "remain in the table 'by_shop', as" in (await begin(client, 7))["incomplete"]
+    assert sorted(await table(client, "by_user")) == ["1", "3"]
+    assert sorted(await table(client, "by_shop")) == ["2", "7"]
+
+    named = {"keys": ["7"], "topics": ["orders"], "stored": [{"namespace": "by_shop", "key": "2"}]}
+    assert "incomplete" not in await client.post("/broker/erase", named)
+
+
 async def test_an_erasure_is_incomplete_for_as_long_as_it_cannot_check_an_output(client):
     await query(client, "q", "orders", BY_SHOP)
     await query(client, "next", "by_shop", {"topic": "further"})

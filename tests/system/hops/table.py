@@ -250,12 +250,12 @@ def through_late_records(scene):
     return scene.read(scene.out)
 
 
-@hop(warns="deletion valued trace")
+@hop(warns="deletion valued")
 def through_pipeline(scene):
     return pipeline(scene, "select * from {}")
 
 
-@hop(warns="deletion valued trace")
+@hop(warns="deletion valued")
 def through_pipeline_with_lookup(scene):
     scene.ayder.kv("names").put("ann", {"name": "Ann"})
     return pipeline(scene, "select s.id, s.n from {} s left join kv.names k on s.id = k._key")
@@ -333,14 +333,14 @@ def through_redrive_to_group(scene):
 @hop(warns="deletion valued")
 def through_erasure_before_group(scene):
     done = consume(scene, failing=[EMPTY_TOMBSTONE, VALUED_TOMBSTONE])
-    scene.api("POST", "/broker/erase", {"keys": ["bob", "cyd"], "topics": [scene.topic]})
+    scene.api("POST", "/broker/erase", {"keys": ["bob", "cyd"], "topics": [scene.topic], "force": True})
     return done
 
 
 @hop(warns="deletion valued")
 def through_erasure_before_delivery(scene):
     done = scene.work(failing=[EMPTY_TOMBSTONE, VALUED_TOMBSTONE], max_attempts=1, dead_letter=scene.out)
-    scene.ayder.erase(["bob", "cyd"], topics=scene.topic)
+    scene.ayder.erase(["bob", "cyd"], topics=scene.topic, force=True)
     scene.cli("queue", "redrive", scene.topic, "workers")
     return done + scene.work()
 

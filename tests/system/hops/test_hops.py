@@ -12,6 +12,7 @@ from ayder.client.records import warn_of_none
 from tests.cli.conftest import cli  # noqa: F401
 from tests.http.webhooks.hooks import SECRET, URL_SECRET, secret_file
 from tests.support.server import Server
+from tests.support.waiting import wait_for
 from tests.system.hops.scene import CHANGES, TRACE, UPDATES, Scene, Sink, messages, receiving
 from tests.system.hops.table import HANDLER_FAILED, HOPS
 
@@ -102,6 +103,38 @@ def test_each_column_is_kept_or_warned_of_once(run, hop):
 def test_a_hop_that_is_given_nothing_to_lose_has_no_warning(run, hop):
     _, warnings = run(hop, f"{hop.name}_updates", [change._replace(headers={}) for change in UPDATES])
     assert warnings == []
+
+
+COPYING = [hop for hop in HOPS if re.fullmatch("through_(filter|transform|pipeline).*", hop.name)]
+
+
+@pytest.mark.parametrize("second", [None, "query", "pipeline"])
+@pytest.mark.parametrize("hop", COPYING, ids=lambda hop: hop.name)
+def test_no_chain_leaves_a_deleted_row_in_a_table_by_record_key(run, node, hop, second):
+    """The hop's output goes to a table, directly or through a ``second`` hop by record key. Either works, or is refused."""
+    _, ayder, _ = node
+    name = f"{hop.name}_{second}".lower()
+    run(hop, name, CHANGES)
+    output = f"{name}.out"
+
+    def build_table():
+        source = output if second is None else f"{name}.next"
+        if second == "query":
+            ayder.api(
+                "PUT", f"/streams/{source}", {"source": {"topic": output}, "into": {"topic": source, "by_record_key": True}}
+            )
+            wait_for(lambda: ayder.api("GET", f"/streams/{source}").json()["lag"] == 0)
+        elif second == "pipeline":
+            ayder.sql_into(f'from "{output}"', into=source, group=source, by_record_key=True, follow=False)
+        ayder.kv(f"{name}.rows").keep_latest(source)
+        wait_for(lambda: ayder.api("GET", f"/streams/{name}.rows").json()["lag"] == 0)
+
+    if "deletion" in hop.warns:
+        with pytest.raises(Invalid, match=r"by_record_key.*skip_tombstones"):
+            build_table()
+    else:
+        build_table()
+        assert [entry.key for entry in ayder.kv(f"{name}.rows").items()] == ["ann"]
 
 
 def test_an_export_with_metadata_is_not_taken_for_records(node):

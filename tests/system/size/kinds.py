@@ -922,10 +922,18 @@ class FilteredRows(TableRows):
     }
 
 
+class RekeyedRows(Query):
+    """An erasure has to search for the copies, because each sale has the key of its hundred."""
+
+    in_ci, in_soak = 2000, 500_000
+    definition: ClassVar = {"source": {"topic": "sales"}, "into": {"topic": "output", "kv": "last", "partition_by": "hundred"}}
+    window_closes = delete_all = None
+
+
 KINDS = (
     *(PackedRecords, RecentRecords, Topics, Groups, FullWindows, Erasures),
     *(GroupMembers, UnsharedConsumers, Resets),
     *(LeasedJobs, DelayedJobs, WaitingWorkflows, DeadLetters),
     *(KvKeys, KvNamespaces, AdministrativeKeys, Schedules),
-    *(QueryGroups, ListGroups, DistinctValues, JoinRecords, FutureWindows, TableRows, FilteredRows),
+    *(QueryGroups, ListGroups, DistinctValues, JoinRecords, FutureWindows, TableRows, FilteredRows, RekeyedRows),
 )

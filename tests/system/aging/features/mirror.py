@@ -76,7 +76,7 @@ class Mirror(Feature):
         await self.api("POST", f"{QUEUE}/pause")
         await self.send(self.source.delete(0))
         await self.wait_for_query()
-        erasure = await self.api("POST", "/broker/erase", {"keys": ["0"], "topics": [SOURCE]})
+        erasure = await self.api("POST", "/broker/erase", {"keys": ["0"], "topics": [SOURCE], "force": True})
         assert f"by group 'copy' of topic '{NAME}';" in " ".join(erasure["warnings"])
         await self.app.erasure_began()
         await self.app.wait_until_erased(erasure["id"])

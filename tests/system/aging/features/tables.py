@@ -1,6 +1,7 @@
 """A table of each key's latest record, on a topic whose time limit waits for it, and a SQL pipeline that joins it.
 
 A second query by record key filters the topic. It keeps a table of its own, and a third query builds one from its output.
+Short-lived queries give records the keys of other accounts, before one of those is erased.
 """
 
 import json
@@ -37,6 +38,7 @@ class Tables(Feature):
         self.rows = {}
         self.secrets = {key: self.new_secret() for key in KEYS}
         self.partitions = 2
+        self.joined_into = []
         await self.client.topic(NAME).create(self.partitions, retention={"ttl_ms": HALF_HOUR_MS, "keep_unfinished": True})
         await self.client.kv(NAME).keep_latest(NAME)
         await self.client.topic(LARGE).create(2, retention={"ttl_ms": HALF_HOUR_MS, "keep_unfinished": True})
@@ -47,7 +49,8 @@ class Tables(Feature):
         await self.write()
 
     def steps(self):
-        return {self.write: 5, self.fall_behind: 1, self.add_partition: 0.3, self.erase: 0.7, self.join: 0.4, self.check: 2}
+        erasures = {self.erase: 0.7, self.erase_transfers: 0.3}
+        return {self.write: 5, self.fall_behind: 1, self.add_partition: 0.3, **erasures, self.join: 0.4, self.check: 2}
 
     def new_secret(self):
         return f"balance-{next(self.app.numbers)}-"
@@ -81,9 +84,40 @@ class Tables(Feature):
         await self.app.pass_time(1)
         await self.write()
 
+    async def erase_transfers(self):
+        """Erase a payer from a query that keys each transfer by its payee, and that may have been deleted."""
+        name = f"transfers-{next(self.app.numbers)}"
+        secrets = {key: self.new_secret() for key in KEYS}
+        transfers = [
+            {"from": key, "to": self.random.choice(KEYS[:at] + KEYS[at + 1 :]), "note": secrets[key]}
+            for at, key in enumerate(KEYS)
+        ]
+        source, output = self.client.topic(name), self.client.topic(f"{name}.by-payee")
+        for topic in (source, output):
+            await topic.create(1)
+        await source.send_batch([Message(transfer, transfer["from"]) for transfer in transfers])
+        await self.api(
+            "PUT", f"/streams/{name}", {"source": {"topic": name}, "into": {"topic": output.name, "partition_by": "to"}}
+        )
+        await self.wait_for_records(output.name, len(transfers))
+        if is_deleted := self.random.random() < 0.5:
+            await self.api("DELETE", f"/streams/{name}")
+
+        payer = self.random.choice(transfers)["to"]
+        erasure = await self.client.erase(payer, name)
+        await self.app.erasure_began()
+        await self.app.wait_until_erased(erasure.id, [secrets[payer].encode()])
+        kept = [record.json() async for record in output.read() if not record.is_erased]
+        assert kept == [transfer for transfer in transfers if transfer["from"] != payer]
+        if not is_deleted:
+            await self.api("DELETE", f"/streams/{name}")
+        for topic in (source, output):
+            await topic.delete()
+
     async def erase(self):
         key = self.random.choice(KEYS)
-        erasure = await self.api("POST", "/broker/erase", {"keys": [key], "topics": [NAME]})
+        topics = [NAME, *self.joined_into]
+        erasure = await self.api("POST", "/broker/erase", {"keys": [key], "topics": topics, "force": True})
         await self.app.erasure_began()
         self.rows.pop(key, None)
         secret, self.secrets[key] = self.secrets[key], self.new_secret()
@@ -96,7 +130,8 @@ class Tables(Feature):
         source, output = self.client.topic(name), self.client.topic(f"{name}.out")
         for topic in (source, output):
             await topic.create(1)
-        # Only a hash is written, because an erasure of the table's topic does not reach the output.
+        # An erasure cannot find the table's rows in the output. So only a hash is written, and `erase` vouches for that topic.
+        self.joined_into.append(output.name)
         query = f"select account, sha256(a._value) as digest from {name} left join kv.{NAME} a on account = a._key"
 
         with patch.object(Worker, "start", start_inline):
@@ -112,6 +147,7 @@ class Tables(Feature):
                 nursery.cancel_scope.cancel()
 
         assert [record.json() async for record in output.read()] == expected
+        self.joined_into.remove(output.name)
         for topic in (source, output):
             await topic.delete()
         for key in (f"{name}/{name}", f"{name}/{name}/kv.{NAME}"):

@@ -24,8 +24,10 @@ from ayder.model.records import partition_of
 from ayder.schemas.decoding import Codec
 from ayder.schemas.errors import Undecodable
 from ayder.streams.aggregation.json_rows import stored_text_of
-from ayder.streams.erasing.search import Columns, Found, feed
+from ayder.streams.continuous.record_search import Columns, Found, feed
+from ayder.streams.continuous.spec import StreamJoin, StreamQuery, key_paths
 from ayder.streams.fields.expressions import MISSING, getter
+from ayder.streams.join.windowed_join import LEFT
 from ayder.streams.machine import ERASED, Batch
 
 
@@ -35,6 +37,14 @@ class KeyFields(NamedTuple):
     """The fields by whose value a group is the person's, or a value in a group is their key."""
     nested: set[str]
     """The fields that have had an array or an object."""
+    has_evidence: bool = True
+
+
+def row_key_paths(spec: StreamQuery | StreamJoin, side: int) -> list[str]:
+    """Return the fields of a source from which a join, or a filter with ``partition_by``, builds the keys of its rows."""
+    if isinstance(spec, StreamQuery):
+        return key_paths(spec)
+    return spec.on.left if side == LEFT else spec.on.right
 
 
 @attrs.define
@@ -128,7 +138,7 @@ async def key_fields(
     nested = {path for path, field in fields.items() if field.is_nested}
     if has_record_keys and not evidence.has_keys:
         # Once all records are gone, a group is still erased by its value, because nothing else could ever remove it.
-        return KeyFields(set(paths) if evidence.has_records else set(), set(paths), nested)
+        return KeyFields(set(paths) if evidence.has_records else set(), set(paths), nested, evidence.has_records)
 
     mirroring = {path for path, field in fields.items() if field.has_matched_key and not field.has_differed_from_key}
     if not has_record_keys:
