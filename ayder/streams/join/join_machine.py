@@ -119,7 +119,7 @@ class JoinMachine:
         left, right = (side.newest_ms for side in self.sides)
         if left is None or right is None:
             return 0
-        return min(left, right) - self.request.window.allowed_lateness_ms
+        return min(left, right) - (self.request.window.allowed_lateness_ms or 0)
 
     def start_pass(self, side: int, cache: WindowedJoin) -> None:
         """Set the side whose records will be fed next. ``cache`` holds the events of the opposite side."""
