@@ -177,6 +177,13 @@ async def test_a_stored_future_time_does_not_reach_the_watermark_through_idle_pa
         assert (await until_read(client, "q"))["late"] == 0
 
 
+def test_a_query_recovers_once_the_leaders_clock_is_corrected():
+    query = build_query(read_stream(COUNT | {"window": {"size_ms": 1000}}), CODEC)
+    for offset, written_ms in enumerate([50 * YEAR, 51 * YEAR, 50 * YEAR + 1000, 50 * YEAR + 2000]):
+        query.feed(Batch(0, 0, offset, [b"{}"], [written_ms], written=[written_ms]))
+    assert (query.counters.late, query.watermark_ms) == (1, 50 * YEAR + 2000)
+
+
 async def test_the_status_names_a_partition_that_is_behind_the_others():
     async with running(topics__default_partitions=2) as client:
         await write(client, now(client) - 60_000, partition=1)
