@@ -18,4 +18,4 @@ class Erasure(Administered):
     archive_warning: NotRequired[Annotated[str, "Present if the bucket keeps old versions, which may hold the data"]]
     waiting_for: NotRequired[Annotated[str, "What keeps the leader from finishing: a pinned snapshot, or its log store"]]
     incomplete: NotRequired[Annotated[str, "Why the erasure will never be done, and what to do about it"]]
-    warnings: NotRequired[Annotated[list[str], "Why a new erasure may be incomplete, and who had not read its tombstones"]]
+    warnings: NotRequired[Annotated[list[str], "What a new erasure may leave, and who had not read its tombstones"]]

@@ -75,6 +75,13 @@ class ErasureMessages:
     def may_be_incomplete(self, query: str) -> str:
         return _MAY_BE_INCOMPLETE.format(self._query_name(query))
 
+    def spared(self, topic: str) -> str:
+        """Only an administrator can erase from all topics, so the name is not hidden."""
+        return (
+            f"records in the topic {topic!r} have an erased key, but were kept, because a query or pipeline has given that key "
+            "to copies of other records; if they are the person's, name the topic in topics"
+        )
+
     def incomplete(self, outputs: Sequence[Unchecked], reports: Collection[UncheckedRows] = ()) -> str:
         """Return why an erasure will never be done, or an empty string if it has checked everything."""
         problems = []

@@ -1,9 +1,9 @@
-"""What tracing has found out so far, and so what the erasure must do."""
+"""What a client has asked to erase, and what tracing has found that the erasure must do."""
 
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Collection, Iterable
+from collections.abc import Collection, Iterable, Sequence
 
 import attrs
 
@@ -11,6 +11,22 @@ from ayder.streams.continuous.erasure_notes import Reason
 from ayder.streams.continuous.record_search import MAX_FOUND, Columns, Found, Stored
 from ayder.streams.continuous.state_store import LogCommand
 from ayder.streams.erasing.routes import Place
+
+
+@attrs.frozen
+class Target:
+    """A request. By naming a topic, or a row of a table, it vouches for that output's keys, which is then never unchecked."""
+
+    keys: set[bytes]
+    topic_ids: Sequence[int]
+    namespaces: Collection[str]
+    """The namespaces of the KV keys."""
+    is_all_topics: bool
+
+    @property
+    def named_ids(self) -> set[int]:
+        """The topics in which the keys are the person's even if a route has given their rows other keys."""
+        return set() if self.is_all_topics else set(self.topic_ids)
 
 
 @attrs.define(eq=False)
@@ -47,6 +63,7 @@ class Findings:
     def erase_keys(self, topic_id: int, keys: Collection[bytes]) -> bool:
         """Erase records by key and return true, unless the topic has rows in which those keys are someone else's."""
         if topic_id in self.rekeyed:
+            self.reach(topic_id)
             return False
         known = self.keys.setdefault(topic_id, set())
         self.reach(topic_id, has_changed=not known.issuperset(keys))

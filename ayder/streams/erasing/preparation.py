@@ -17,32 +17,22 @@ import trio
 
 from ayder.broker.broker import Broker
 from ayder.broker.cleaning.erasure import Derived
+from ayder.broker.reading.record_reader import Fetcher
 from ayder.broker.state.machine import StateMachine
 from ayder.broker.writing.disk_admission import Purpose
 from ayder.kv.commands import namespace_prefix
 from ayder.model.erasure import digest_of
 from ayder.model.errors import AyderError, ErrorCode
 from ayder.streams.continuous.erasure_notes import Note, Reason, Unchecked, key_of_note, note_of
+from ayder.streams.continuous.record_search import find
 from ayder.streams.continuous.state_store import kv_command
 from ayder.streams.continuous.supervisor import StreamSupervisor
-from ayder.streams.erasing.findings import Findings
+from ayder.streams.erasing.findings import Findings, Target
 from ayder.streams.erasing.routes import Place, QueryRoute, Routes, keeps_keys
 from ayder.streams.erasing.tracing import Tracer
 
 _ROWS_EXAMINED: Final = 1000
 _CHANGES_AT_ONCE: Final = 250
-
-
-@attrs.frozen
-class Target:
-    """What a client has asked to erase."""
-
-    keys: set[bytes]
-    topic_ids: Sequence[int]
-    namespaces: Collection[str]
-    """The namespaces of the KV keys. Naming a row vouches for its table, which is then never unchecked."""
-    names_topics: bool
-    """Whether the topics were named one by one. That vouches for them in the same way."""
 
 
 @attrs.frozen
@@ -53,6 +43,8 @@ class Prepared:
     _findings: Findings
     _term: int
     note: Note
+    spared: Sequence[str]
+    """In an erasure from all topics, the re-keyed ones in which other people's copies have an erased key."""
 
     @property
     def keys(self) -> list[bytes]:
@@ -107,8 +99,19 @@ async def prepared(broker: Broker, streams: StreamSupervisor, target: Target) ->
             await _until_applied(broker)
             routes = Routes(state)
         tracer = Tracer(state, streams.fetcher, streams.schemas, streams.row_check, routes, target.keys)
-        findings = await tracer.trace(target.topic_ids, target.namespaces, _left_by_earlier(state, target.keys))
-        yield Prepared(broker, findings, term, _note_of(state, target, findings))
+        findings = await tracer.trace(target, _left_by_earlier(state, target.keys))
+        spared = await _spared(state, streams.fetcher, target, findings) if target.is_all_topics else []
+        yield Prepared(broker, findings, term, _note_of(state, target, findings), spared)
+
+
+async def _spared(state: StateMachine, fetcher: Fetcher, target: Target, findings: Findings) -> list[str]:
+    names = []
+    for topic_id in sorted(findings.rekeyed):
+        if (topic := state.catalogue.by_id.get(topic_id)) is not None:
+            found = await find(fetcher, topic, target.keys)
+            if not found.is_complete or found.records.keys() - findings.copies.get(topic_id, {}).keys():
+                names.append(topic.name)
+    return names
 
 
 async def _until_applied(broker: Broker) -> None:
@@ -138,7 +141,7 @@ def _note_of(state: StateMachine, target: Target, findings: Findings) -> Note:
     for incarnation, holds_key in findings.fields.items():
         if names := [name for name, holds in holds_key.items() if not holds]:
             other_fields[incarnation] = names
-    vouched = {*target.namespaces, *(target.topic_ids if target.names_topics else ())}
+    vouched = {*target.namespaces, *target.named_ids}
     unchecked = [
         Unchecked(place, reason)
         for place, reason in findings.unchecked.items()

@@ -46,7 +46,7 @@ from ayder.streams.continuous.spec import RULES, StreamJoin, StreamQuery, is_gro
 from ayder.streams.continuous.state_store import state_pages
 from ayder.streams.continuous.steps import MAX_RECORD_KEY_BYTES, StepTooLarge, field_digest, truncate_key
 from ayder.streams.erasing.expected_rows import Expected, rows_of_filter, rows_of_join
-from ayder.streams.erasing.findings import Findings
+from ayder.streams.erasing.findings import Findings, Target
 from ayder.streams.erasing.routes import Place, QueryRoute, Routes
 from ayder.streams.fields.field_names import field_names
 
@@ -84,14 +84,14 @@ class Tracer:
     _searches: dict[tuple[int, frozenset[bytes]], Found] = attrs.field(factory=dict, init=False)
     _samples: dict[int, list[Columns]] = attrs.field(factory=dict, init=False)
 
-    async def trace(self, topic_ids: Sequence[int], namespaces: Iterable[str], unchecked: Mapping[Place, Reason]) -> Findings:
-        """``namespaces`` have erased KV keys. ``unchecked`` is what earlier erasures of the same keys could not check."""
+    async def trace(self, target: Target, unchecked: Mapping[Place, Reason]) -> Findings:
+        """``unchecked`` is what earlier erasures of the same keys could not check."""
         rekeyed = set[int]()
         while True:
-            findings = self._findings = Findings(set(topic_ids), rekeyed, unchecked=dict(unchecked))
-            for topic_id in topic_ids:
+            findings = self._findings = Findings(target.named_ids, rekeyed, unchecked=dict(unchecked))
+            for topic_id in target.topic_ids:
                 findings.erase_keys(topic_id, self._keys)
-            self._joins = [link for namespace in namespaces for link in self._links_of_table(namespace)]
+            self._joins = [link for namespace in target.namespaces for link in self._links_of_table(namespace)]
             await self._visit_all()
 
             # Start again if a topic was erased by key before another route turned out to re-key it, or if a join that an earlier

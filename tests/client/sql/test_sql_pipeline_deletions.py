@@ -90,7 +90,7 @@ def test_a_tombstone_without_a_value_gives_no_row_and_a_row_keeps_its_trace_cont
     pipe.send(Message({"n": 1}, "a", TRACE), Message(value, "a", tombstone=True))
     pipe.run("select n from SRC")
     assert written(pipe.into) == [(b"a", b'{"n":1}', TRACE)]
-    assert len(ayder.sql(f"select n from {pipe.name}").fetchall()) == 1
+    assert ayder.sql(f"select n from {pipe.name}").num_rows == 1
 
 
 def test_a_plain_pipeline_is_refused_in_front_of_a_table(pipe, ayder):

@@ -156,6 +156,16 @@ async def test_a_topic_with_both_kinds_of_key_is_not_erased_by_key(client):
     assert await owners(client, "out") == [1, 1, 3, 3]
 
 
+async def test_all_topics_means_a_topic_with_new_keys_only_for_the_copies(client):
+    await query(client, "q", "orders", BY_SHOP)
+    await query(client, "next", "by_shop", {"topic": "further"})
+    status = await client.post("/broker/erase", {"keys": ["7"], "topics": "*"})
+    assert [warning.split("'")[1] for warning in status["warnings"]] == ["by_shop", "further"]
+    assert await owners(client, "further") == [1, 3]
+    await erase(client, 7, "by_shop")
+    assert await owners(client, "further") == [3]
+
+
 async def test_a_row_that_a_user_wrote_after_the_query_was_deleted_is_theirs(client):
     await query(client, "q", "orders", {"kv": "latest", "by_record_key": True})
     await client.call("DELETE", "/streams/q", ok=200)

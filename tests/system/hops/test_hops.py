@@ -105,7 +105,7 @@ def test_a_hop_that_is_given_nothing_to_lose_has_no_warning(run, hop):
     assert warnings == []
 
 
-COPYING = [hop for hop in HOPS if re.fullmatch("through_(filter|transform|pipeline).*", hop.name)]
+COPYING = [hop for hop in HOPS if re.fullmatch("through_(filter|transform|pipeline)(_.*)?", hop.name)]
 
 
 @pytest.mark.parametrize("second", [None, "query", "pipeline"])
