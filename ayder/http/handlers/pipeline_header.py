@@ -12,7 +12,6 @@ from typing import Final
 from urllib.parse import parse_qs
 
 import msgspec
-import trio
 
 from ayder.broker.state.machine import StateMachine
 from ayder.broker.writing.links import Rows, TopicLink, is_stored, store_link
@@ -21,7 +20,6 @@ from ayder.http.context import Context
 from ayder.http.handlers.transaction_plan import Plan
 from ayder.http.parsing.parameter_types import Header
 from ayder.http.parsing.params import invalid
-from ayder.model.errors import AyderError, ErrorCode
 from ayder.model.records import check_name, topic_of
 from ayder.storage.interface import KvDamaged
 from ayder.streams.continuous.deletion_chains import require_sound_pipeline
@@ -31,7 +29,6 @@ from ayder.streams.continuous.state_store import kv_command
 PIPELINE: Final = Header("Ayder-Pipeline", "Describes the SQL pipeline that sends the transaction")
 _KEY: Final = PIPELINE.name.lower().encode()
 _MAX_FIELDS: Final = 100
-_POLL_S: Final = 0.02
 
 
 class _Description(msgspec.Struct, frozen=True):
@@ -78,21 +75,11 @@ async def store_news(context: Context, plan: Plan) -> None:
         raise context.kv.unreadable(damage) from damage
 
 
-def is_held(context: Context, plan: Plan) -> bool:
-    """Return whether the transaction is a pipeline's, and an erasure that is being prepared could miss its rows."""
+def copied_topics(plan: Plan) -> set[int]:
+    """Return the source and the outputs of a pipeline's transaction. Any other has none."""
     if plan.pipeline is None:
-        return False
-    topic_ids = {*map(topic_of, plan.records), *(commit.topic_id for commit in plan.commits)}
-    return any(map(context.broker.proposals.is_held, topic_ids))
-
-
-async def wait_until_released(context: Context, plan: Plan) -> None:
-    """Return as soon as ``is_held`` is false. Raises ``AyderError`` (overloaded)."""
-    deadline = trio.current_time() + context.proposer.timeout_s
-    while is_held(context, plan):
-        if trio.current_time() >= deadline:
-            raise AyderError(ErrorCode.OVERLOADED, "nothing was written, because an erasure is being prepared", retry_after=1)
-        await trio.sleep(_POLL_S)
+        return set()
+    return {*map(topic_of, plan.records), *(commit.topic_id for commit in plan.commits)}
 
 
 def _new_mark(state: StateMachine, plan: Plan) -> Pipeline | None:

@@ -2,7 +2,7 @@
 
 The copies are found from the person's records, so both must go in one command: a request that fails before it can be repeated,
 and nothing is left to do after it. From the first search until that command is proposed, the topics are therefore *held*. The
-queries that read them write nothing, as if the erasure had been proposed already, and the transactions of pipelines wait.
+queries that read them write nothing, as if the erasure had been proposed already, and pipelines and dead letters wait.
 """
 
 from __future__ import annotations
@@ -20,6 +20,7 @@ from ayder.broker.cleaning.erasure import Derived
 from ayder.broker.reading.record_reader import Fetcher
 from ayder.broker.state.machine import StateMachine
 from ayder.broker.writing.disk_admission import Purpose
+from ayder.broker.writing.proposals import Hold
 from ayder.kv.commands import namespace_prefix
 from ayder.model.erasure import digest_of
 from ayder.model.errors import AyderError, ErrorCode
@@ -28,7 +29,7 @@ from ayder.streams.continuous.record_search import find
 from ayder.streams.continuous.state_store import kv_command
 from ayder.streams.continuous.supervisor import StreamSupervisor
 from ayder.streams.erasing.findings import Findings, Target
-from ayder.streams.erasing.routes import Place, QueryRoute, Routes, keeps_keys
+from ayder.streams.erasing.routes import Place, QueryRoute, Routes, keeps_keys, outputs_of
 from ayder.streams.erasing.tracing import Tracer
 
 _ROWS_EXAMINED: Final = 1000
@@ -94,14 +95,20 @@ async def prepared(broker: Broker, streams: StreamSupervisor, target: Target) ->
     term = broker.driver.consensus.current_term
     routes = Routes(state)
     places = routes.downstream([*target.topic_ids, *target.namespaces])
-    with broker.proposals.holding(frozenset(place for place in places if isinstance(place, int))):
-        if any(isinstance(route, QueryRoute) or not keeps_keys(route) for place in places for route in routes.of(place)):
+    followed = [route for place in places for route in routes.of(place)]
+    searched = routes.downstream(output for route in followed if not keeps_keys(route) for output in outputs_of(route))
+    with broker.proposals.holding(Hold(_topics_among(places), _topics_among(searched))):
+        if searched or any(isinstance(route, QueryRoute) for route in followed):
             await _until_applied(broker)
             routes = Routes(state)
         tracer = Tracer(state, streams.fetcher, streams.schemas, streams.row_check, routes, target.keys)
         findings = await tracer.trace(target, _left_by_earlier(state, target.keys))
         spared = await _spared(state, streams.fetcher, target, findings) if target.is_all_topics else []
         yield Prepared(broker, findings, term, _note_of(state, target, findings), spared)
+
+
+def _topics_among(places: Sequence[Place]) -> set[int]:
+    return {place for place in places if isinstance(place, int)}
 
 
 async def _spared(state: StateMachine, fetcher: Fetcher, target: Target, findings: Findings) -> list[str]:

@@ -87,25 +87,24 @@ class Routes:
 
     def downstream(self, places: Iterable[Place]) -> list[Place]:
         """Return these places, and all that are made from them."""
-        return self._reached(places, lambda route: route.outputs if isinstance(route, QueryRoute) else [route.output_id])
+        return self._reached(places, outputs_of)
 
     def with_same_keys(self, topic_ids: Iterable[int], avoiding: Container[int] = ()) -> list[int]:
         """Return these topics, and those that get their records under the same keys."""
 
-        def outputs_of(route: Route) -> list[Place]:
+        def with_keys(route: Route) -> list[Place]:
             if not keeps_keys(route):
                 return []
-            output_ids = route.link.output_ids if isinstance(route, QueryRoute) else [route.output_id]
-            return [topic_id for topic_id in output_ids if topic_id not in avoiding]
+            return [output for output in outputs_of(route) if isinstance(output, int) and output not in avoiding]
 
-        return [place for place in self._reached(topic_ids, outputs_of) if isinstance(place, int)]
+        return [place for place in self._reached(topic_ids, with_keys) if isinstance(place, int)]
 
-    def _reached(self, places: Iterable[Place], outputs_of: Callable[[Route], list[Place]]) -> list[Place]:
+    def _reached(self, places: Iterable[Place], next_places: Callable[[Route], list[Place]]) -> list[Place]:
         reached = list(dict.fromkeys(places))
         seen = set(reached)
         for place in reached:  # the list grows meanwhile
             for route in self.of(place):
-                new = [output for output in outputs_of(route) if output not in seen]
+                new = [output for output in next_places(route) if output not in seen]
                 seen.update(new)
                 reached += new
         return reached
@@ -123,6 +122,10 @@ def link_of(state: StateMachine, stream: Stream) -> QueryLink:
     output_ids = catalogue.ids_named(filter(None, [spec.into.topic]))
     late_ids = catalogue.ids_named(filter(None, [spec.into.late]))
     return QueryLink(stream.spec, tuple(source_ids), tuple(output_ids), tuple(late_ids))
+
+
+def outputs_of(route: Route) -> list[Place]:
+    return route.outputs if isinstance(route, QueryRoute) else [route.output_id]
 
 
 def keeps_keys(route: Route) -> bool:

@@ -109,7 +109,7 @@ async def test_deleting_a_query_deletes_its_state() -> None:
         assert keys.keys == 3  # two groups and the fence
         await client.call("DELETE", "/streams/c", ok=200)
         with trio.fail_after(20):
-            while keys.keys:
+            while keys.keys > 1:  # the link by which erasures reach its output
                 await trio.sleep(0.02)
 
 

@@ -247,6 +247,7 @@ class DeadLetterWriter:
         with suppress(KvDamaged):  # a damaged KV store must not stop the queue, and a later dead letter stores the link
             if not is_stored(self._state.kv, link):
                 await store_link(self._proposer, link, Purpose.PROGRESS)
+        await self._proposer.until_searched(origin.topic_id)
         return target
 
     async def move_to_dead_letter(
