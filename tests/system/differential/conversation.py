@@ -28,7 +28,7 @@ POST /broker/topics {"nme":"t"}
 POST /broker/topics/t/produce?partition=0&key=a {"n":1,"at":1000}
 POST /broker/topics/t/produce?partition=0&key=b&idempotency_key=i&receipt=true&timing=1 {"n":2,"at":2000}
 POST /broker/topics/t/produce?partition=0&key=b&idempotency_key=i {"n":2,"at":2000}
-POST /broker/topics/t/produce?partition=1&ack=leader&durable=1&forward=true {"n":3,"at":3000}
+POST /broker/topics/t/produce?partition=1&ack=leader&durable=1&forward=1 {"n":3,"at":3000}
 POST /broker/topics/t/produce?partiton=1 x
 POST /broker/topics/t/produce?timeout_ms=3600001 x
 POST /broker/topics/t/produce-ndjson?partition=1 {"n":4,"at":4000}\n{"n":"five"}\nsix
@@ -63,14 +63,6 @@ POST /broker/query?dry_run=1 {"query":"t | where n > 1 | limit 2"}
 POST /broker/query {"query":"t | where n > 1 | limit 2"}
 POST /broker/join?consistency=local {JOIN,"explain":true,"emit":{"left_fields":["n"]}}
 POST /broker/join {JOIN,"emit":{"max_rows":1}}
-PUT /streams/s?dry_run=1 {"source":{"topic":"t","partitions":"all"},"into":{"topic":"out"}}
-PUT /streams/s {"source":{"topic":"t","partitions":"all"},"into":{"topic":"out"}}
-PUT /streams/s {"source":{"topic":"t","partitions":"all"},"into":{"topic":"out"}}
-GET /streams
-GET /streams/s?consistency=local
-POST /streams/s/pause
-POST /streams/s/resume?skip_lost=1
-DELETE /streams/s
 PUT /kv/app/a/b?ttl_ms=600000&receipt=1&idempotency_key=k v
 POST /kv/app/%ff?cas=0 v
 PUT /kv/app/a/b?cas=7 v
@@ -194,6 +186,20 @@ POST /broker/groups/retrying/start {"topics":"jobs"}
 PUT /broker/groups/retrying/topics/jobs {"dead_letter":"jobs.failed"}
 POST /broker/transaction {"operations":[{"commit":{"topic":"jobs","group":"retrying","partition":0,"offset":0,FAILURE}}]}
 DELETE /broker/groups/retrying/topics/jobs
+POST /broker/topics {"name":"events","partitions":2}
+POST /broker/topics/events/produce-ndjson?partition=1 {"n":1}\n{"n":2}\nthree
+PUT /streams/s?dry_run=1 {"source":{"topic":"events","partitions":"all"},"into":{"topic":"out"}}
+PUT /streams/s {"source":{"topic":"events","partitions":"all"},"into":{"topic":"out"}}
+PUT /streams/s {"source":{"topic":"events","partitions":"all"},"into":{"topic":"out"}}
+GET /streams
+GET /streams/s?consistency=local
+POST /streams/s/pause
+POST /streams/s/resume?skip_lost=1
+DELETE /streams/s
+POST /broker/topics/events/produce?unknown=1 x
+POST /broker/topics/events/produce-ndjson?format=xml x
+GET /broker/topics/events/0/records?encoding=hex
+DELETE /broker/topics/events {"unknown":1}
 """
 _ABBREVIATIONS = {
     "JOIN": '"left":{"topic":"t","partition":0},"right":{"topic":"t","partitions":"all"},'

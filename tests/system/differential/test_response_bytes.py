@@ -26,12 +26,11 @@ VARYING = {
     "/admin/snapshot": "bytes ms",
 }
 """For the requests that match each pattern, the fields whose values depend on chance, the machine or the release."""
-ADDED = {}
+ADDED = {"GET /streams$": "next_after"}
 """The same for fields that the newest release does not have."""
-ADDED_WORDS = ["b'ayder-feature-level': b'9'", ", which a read with own_partition can now miss"]
-"""Parts of messages and headers that the newest release does not have."""
-NEW_REQUESTS = [r"\bretrying\b"]
-"""Patterns for the requests that the newest release does not support. They come last in the conversation."""
+ADDED_HEADERS = {b"ayder-release", b"ayder-feature-level"}
+REJECTED = r"unknown|=xml|=hex|partiton|ttl=5|order\?version"
+"""Matches the requests that now get 400, where the newest release ignored a part, or rejected it with a warning as well."""
 
 
 def comparable(exchange):
@@ -41,10 +40,8 @@ def comparable(exchange):
         body = _replaced(body, f',"{name}":', lambda _value: "")
     for name in _fields_for(exchange, VARYING):
         body = _replaced(body, f'"{name}":', lambda value, name=name: f'"{name}":{type(value).__name__}')
-    text = f"{exchange.request}\n{exchange.status} {exchange.headers}\n{body}"
-    for words in ADDED_WORDS:
-        text = text.replace(words, "")
-    return text
+    headers = {name: value for name, value in exchange.headers.items() if name not in ADDED_HEADERS}
+    return f"{exchange.request}\n{exchange.status} {headers}\n{body}"
 
 
 def _replaced(body, prefix, replacement):
@@ -74,8 +71,9 @@ def test_the_responses_equal_those_of_the_newest_release(exchanges, tmp_path):
 
     reports = []
     for expected, actual in zip(released, exchanges, strict=True):
-        is_new = any(re.search(pattern, actual.request) for pattern in NEW_REQUESTS)
-        if not is_new and comparable(expected) != comparable(actual):
+        if re.search(REJECTED, actual.request):
+            assert actual.status == 400, actual
+        elif comparable(expected) != comparable(actual):
             reports.append(f"release: {comparable(expected)}\n   main: {comparable(actual)}")
     if reports:
         pytest.fail("\n\n".join(reports), pytrace=False)

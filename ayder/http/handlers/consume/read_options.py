@@ -43,7 +43,7 @@ _LIMIT = Limit("Maximum number of records", most=MAX_LIMIT, only_for_pages=True)
 _MAX_BYTES = Integer(
     "max_bytes", "Maximum total size of the records; the first record may exceed it", least=1, most=MAX_PAGE_BYTES
 )
-_WAIT_MS = Integer("wait_ms", "Maximum time to wait for the first record", only_for_pages=True)
+_WAIT_MS = Integer("wait_ms", "Maximum time to wait for the first record before responding. An event stream responds at once")
 READ_PARAMETERS = (
     _FROM,
     _LIMIT,

@@ -29,6 +29,7 @@ async def test_a_misspelt_record_header_is_rejected():
     async with running() as client:
         reply = await client.call("POST", PRODUCE, b"x", headers={b"ayder-header-ayder-delay-ms": b"5"}, ok=400)
         assert "ayder-deliver-after-ms" in reply.json()["message"]
+        await client.post("/broker/topics", {"name": "t"})
         record = {"value": "x", "headers": {"ayder-deliver-after": "5"}}
         await client.post(f"{PRODUCE}-ndjson?format=records", record, ok=400)
         await client.post("/broker/transaction", {"operations": [{"produce": {"topic": "t", **record}}]}, ok=400)

@@ -85,8 +85,10 @@ async def test_warnings_are_reported_as_for_sealed_topics() -> None:
     async with running() as client:
         await rocket(client)
         for topic in ("sealed", "r"):
-            body = await client.post(f"/broker/topics/{topic}/produce-ndjson?missing=null", b"a,b\n1,NA\n")
-            assert "format=csv" in body["warning"]
+            reply = await client.call(
+                "POST", f"/broker/topics/{topic}/produce-ndjson", b"a,b", headers={b"content-type": b"text/csv"}
+            )
+            assert "format=csv" in reply.json()["warning"]
 
 
 @pytest.mark.slow
