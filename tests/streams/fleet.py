@@ -88,8 +88,11 @@ def at_1970(chance, since):
 
 def any_clocks(chance):
     """Yield bursts and pauses of a few devices, whose every time may be wrong in any way."""
-    errors = [0, 0, -800, -3000, -7000, -HOUR, 1, 700, 30_000, 23 * HOUR, 25 * HOUR, -START_MS]
-    errors = chance.sample(errors, chance.randint(2, 6))
+    errors = [
+        -7000,
+        700,
+        *chance.sample([0, -800, -3000, -HOUR, 1, 30_000, 23 * HOUR, 25 * HOUR, -START_MS], chance.randint(0, 4)),
+    ]
     sent = 0
     while sent < 4 * RUN:
         for error in chance.choices(errors, k=chance.randint(1, 4)):

@@ -93,8 +93,10 @@ def test_a_replay_drops_the_same_records_whatever_its_batches_and_leaders(name, 
         assert max(replay.found().values(), default=1) == 1
 
 
+@pytest.mark.slow
+@pytest.mark.all_cases
 @pytest.mark.parametrize("name", RANDOM_SCENARIOS)
-@short_and_long("seeds", range(3), range(3, 300))
+@short_and_long("seeds", range(20), range(20, 300))
 def test_a_live_query_without_idle_partitions_follows_the_same_rules(name, seeds):
     body = keeping_late_records("tumbling") | {"idle_ms": HOUR}
     for seed in seeds:

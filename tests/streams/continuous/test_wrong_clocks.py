@@ -177,6 +177,20 @@ async def test_a_stored_future_time_does_not_reach_the_watermark_through_idle_pa
         assert (await until_read(client, "q"))["late"] == 0
 
 
+def test_a_session_that_closed_in_the_future_makes_no_record_late_after_the_recovery():
+    query = build_query(read_stream(COUNT | {"window": SESSION, "idle_ms": 0}), CODEC)
+
+    def feed(user, time_ms, written_ms):
+        query.feed(Batch(0, 0, 0, [b'{"u":%d,"at":%d}' % (user, time_ms)], [0], written=[written_ms]))
+        return query.take()
+
+    feed(1, 51 * YEAR, 51 * YEAR)
+    feed(2, 51 * YEAR + 1000, 51 * YEAR + 1000)
+    assert feed(2, 50 * YEAR, 50 * YEAR).state[1] is None
+    feed(1, 50 * YEAR + 500, 50 * YEAR + 500)
+    assert query.counters.late == 1
+
+
 def test_a_query_recovers_once_the_leaders_clock_is_corrected():
     query = build_query(read_stream(COUNT | {"window": {"size_ms": 1000}}), CODEC)
     for offset, written_ms in enumerate([50 * YEAR, 51 * YEAR, 50 * YEAR + 1000, 50 * YEAR + 2000]):
