@@ -395,6 +395,15 @@ def test_a_worker_completes_an_interrupted_deployment(tasks):
     assert tasks.queue().info()["max_attempts"] == 10_000
 
 
+def test_deploy_keeps_a_retention_that_an_operator_has_shortened(tasks):
+    tasks.task(lambda: None)
+    tasks.deploy()
+    topic = tasks.client.topic(tasks.queue().topic)
+    topic.set_retention(ttl_ms=1000)
+    tasks.deploy()
+    assert topic.info()["retention"]["ttl_ms"] == 1000
+
+
 def test_deploy_explains_a_topic_that_was_created_by_a_record(tasks):
     tasks.task(lambda: None)
     tasks.client.topic(tasks.queue().topic).send("early")

@@ -242,6 +242,24 @@ def test_dead_letters_can_be_redriven(browser: Browser, node: Node) -> None:
     browser.see("No dead letters.")
 
 
+def test_a_deleted_key_is_redriven_only_on_request(browser: Browser, node: Node) -> None:
+    queue = "/broker/queue/people/index"
+    update = {"key": "ann", "value": "Oslo"}
+    node.produce("people", update, {**update, "headers": {"ayder-tombstone": "1"}})
+    node.call("PUT", queue, {"order": "key", "max_attempts": 1, "dead_letter": "people.dead"})
+    (held,) = node.call("POST", f"{queue}/receive?limit=1")["messages"]
+    node.call("POST", f"{queue}/nack", {"receipts": [held["receipt"]]})
+    sign_in(browser, node)
+    browser.click("nav a", "Queues")
+    browser.click("td a", "index")
+    browser.click(".tabs a", "Dead letters")
+    browser.click("form button", "Redrive")
+    browser.see("0 records sent back to the queue. 1 record skipped.")
+    browser.click("form label", "Include records whose key has since been deleted")
+    browser.click("form button", "Redrive")
+    browser.see("1 record sent back to the queue.")
+
+
 def test_a_stuck_queue_is_shown_and_one_setting_is_changed(browser: Browser, node: Node) -> None:
     queue = "/broker/queue/poisoned/eater"
     node.produce("poisoned", {"value": "bad"})
