@@ -26,6 +26,14 @@ VARYING = {
     "/admin/snapshot": "bytes ms",
 }
 """For the requests that match each pattern, the fields whose values depend on chance, the machine or the release."""
+CHANGED = {
+    "/hooks/|/schemas|/ha/|/admin/|shared|retrying|events": "batch_id index as_of_index applied_index commit_index kv_index"
+    " last_synced_batch_id",
+    "/broker/erase": "id",
+    "/members/": "sequence member assignment",
+    "/admin/checkup": "kv",
+}
+"""The same for values that this release changes. The first dead letter now takes another log entry, for an erasure's link."""
 ADDED = {"GET /streams$": "next_after"}
 """The same for fields that the newest release does not have."""
 ADDED_HEADERS = {b"ayder-release", b"ayder-feature-level"}
@@ -38,7 +46,7 @@ def comparable(exchange):
     body = exchange.body.decode()
     for name in _fields_for(exchange, ADDED):
         body = _replaced(body, f',"{name}":', lambda _value: "")
-    for name in _fields_for(exchange, VARYING):
+    for name in _fields_for(exchange, VARYING) + _fields_for(exchange, CHANGED):
         body = _replaced(body, f'"{name}":', lambda value, name=name: f'"{name}":{type(value).__name__}')
     headers = {name: value for name, value in exchange.headers.items() if name not in ADDED_HEADERS}
     return f"{exchange.request}\n{exchange.status} {headers}\n{body}"
