@@ -40,6 +40,8 @@ from ayder.streams.continuous.steps import RowTimes
 
 _SEARCH_INTERVAL_MS: Final = 1000
 """How often new pipelines are looked for."""
+_MAX_TOPICS: Final = 128
+"""The writers of further topics are not tracked. Nothing else limits the length of a chain of pipelines."""
 _REPORTED_WAIT_MS: Final = 1000
 """A writer is reported as behind once a record has waited for this long."""
 
@@ -166,6 +168,8 @@ class Upstream:
         return Progress(*map(min, zip(Progress(self._now_ms), *progresses, strict=True)))
 
     def _progress_of_topic(self, topic: str, known: dict[str, Progress]) -> Progress:
+        if topic not in known and len(known) >= _MAX_TOPICS:
+            return Progress(self._now_ms)
         if topic not in known:
             known[topic] = Progress(self._now_ms)  # this ends the recursion if the writers form a loop
             if topic not in self._writers:

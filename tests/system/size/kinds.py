@@ -903,7 +903,7 @@ class FutureWindows(Query):
     """Every time is too far ahead to advance event time, so all windows stay open."""
 
     in_ci, in_soak = 2000, 500_000
-    definition = daily(["user"], "sum") | {"max_ahead_ms": 60_000, "into": {"topic": "output", "late": "late"}}
+    definition = daily(["user"], "sum") | {"into": {"topic": "output", "late": "late"}}
 
     def sale(self, number, at_ms=START_MS):
         return super().sale(number, at_ms=at_ms + 36_500 * DAY_MS)
