@@ -50,7 +50,6 @@ from ayder.http.parsing.records import TypedRecord
 from ayder.model.errors import AyderError, ErrorCode
 from ayder.model.records import Record
 from ayder.model.runs import encode_records
-from ayder.model.work_meter import WorkMeter
 
 _MAX_RECORDS_ENCODED_INLINE = 3_000
 
@@ -221,17 +220,13 @@ class TypedSubmission(Submission):
                     return AyderError(error.code, f"record {index}: {error.message}", **error.details, record=index)
         return None
 
-    async def check_delays_in_new_topic(self) -> None:
-        def check(_meter: WorkMeter | None = None) -> bool:
-            records = (line.record for line in self._records)
-            if error := self._delay_error(None, {0: records}):  # the partitions of a new topic have the same limits
-                raise error
-            return True  # ``parse_in_thread`` needs a result
+    def delay_errors_in_new_topic(self) -> list[AyderError]:
+        records = (line.record for line in self._records)
+        error = self._delay_error(None, {0: records})  # the partitions of a new topic have the same limits
+        return [] if error is None else [error]
 
-        if len(self._records) <= _MAX_RECORDS_ENCODED_INLINE:
-            check()
-        else:
-            await parse_in_thread(check, None)
+    def needs_thread(self) -> bool:
+        return len(self._records) > _MAX_RECORDS_ENCODED_INLINE
 
     def submit(self, topic: Topic) -> Deferred | Work:
         context = self._context
@@ -240,7 +235,7 @@ class TypedSubmission(Submission):
             require_no_epoch(metadata)
         encoded = self._cached(topic)
         if encoded is None:
-            if len(self._records) > _MAX_RECORDS_ENCODED_INLINE:
+            if self.needs_thread():
                 return Work(self.encode_and_respond)
             encoded = self.encode(topic, self.partition_count(topic), self.round_robin_partition(topic))
         if encoded.delay_error is not None and not self._is_retry(topic):
