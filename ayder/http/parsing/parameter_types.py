@@ -1,7 +1,7 @@
 """Declarations of query parameters and request headers.
 
-A route lists its parameters. ``unrecognised.py`` checks each request against that list, and the handler then calls the ``read``
-methods. Those treat an empty value as absent, and raise ``AyderError`` (invalid_request) for an invalid one.
+A route lists its parameters. ``middleware/unrecognised.py`` checks each request against that list, and the handler then calls
+the ``read`` methods. Those treat an empty value as absent, and raise ``AyderError`` (invalid_request) for an invalid one.
 """
 
 from __future__ import annotations

@@ -1,7 +1,7 @@
 """Parses query parameters, the ``Accept`` header and JSON bodies. Errors name the invalid parameter.
 
-Parameter names are case-sensitive. Names and values are percent-decoded exactly once, and ``+`` is a space. ``unrecognised.py``
-rejects unknown and repeated names.
+Parameter names are case-sensitive. Names and values are percent-decoded exactly once, and ``+`` is a space.
+``middleware/unrecognised.py`` rejects unknown and repeated names.
 
 See WHATWG URL (application/x-www-form-urlencoded) and RFC 9110 section 12.5.1.
 """
@@ -138,7 +138,7 @@ class Query:
         raise invalid(name, "must be 1 or 0")
 
     def wants_base64(self) -> bool:
-        """Return whether ``encoding`` asks for base64. ``unrecognised.py`` rejects unknown values."""
+        """Return whether ``encoding`` asks for base64. ``middleware/unrecognised.py`` rejects unknown values."""
         return self.text("encoding").lower() in ("b64", "base64")
 
     def raw(self, name: str, *, max_bytes: int) -> bytes:

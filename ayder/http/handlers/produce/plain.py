@@ -21,8 +21,8 @@ from ayder.config.settings import Config
 from ayder.http.handlers.produce.parameters import BATCH_KEY, DELAY_MS, DELIVERY_TIME, FORMAT, IDEMPOTENCY_KEY, KEY, PARTITION
 from ayder.http.handlers.produce.routes import produce, produce_ndjson
 from ayder.http.messages import Request
+from ayder.http.middleware.unrecognised import CONDITION_HEADERS, KnownParameters
 from ayder.http.parsing.shared_parameters import ACK, RECEIPT
-from ayder.http.parsing.unrecognised import CONDITION_HEADERS, KnownParameters
 
 _WRITE_PARAMETERS: Final = (PARTITION, IDEMPOTENCY_KEY, ACK, RECEIPT)
 _PARAMETERS: Final[dict[Callable[..., Any], KnownParameters]] = {

@@ -127,7 +127,7 @@ class KnownParameters:
         meant = nearest_name(name, [*own, *self._elsewhere, *self._by_name])
         if meant in self._by_name:
             return f"there is no such parameter; did you mean {meant}?"
-        if meant in self._elsewhere:
+        if meant is not None:
             return f"there is no such parameter; give {meant} in {self._elsewhere[meant]}"
         return f"there is no such parameter; this endpoint takes {', '.join(own) or 'none'}"
 
