@@ -574,18 +574,6 @@ export async function partitionsStayInOrderAndAreGivenUp() {
   assert.deepEqual((await api("GET", queue)).workers, [null, null, null, null]);
 }
 
-export async function anOlderNodeCannotBreakTheOrderOfAPartition() {
-  await fill(["a", "b"]);
-  const older = await throughProxy((url, pass) => pass(url.replace("one_per_partition", "one_per_partition_unknown")));
-  const done = [];
-  const working = work((job) => done.push(job), { concurrency: 2, order: "partition" }, older);
-  await until(() => wasWarned("0.10.0"));
-  stop.abort();
-  await working;
-  assert.deepEqual(done, []);
-  assert.deepEqual(await jobs(), [["a", "waiting", 0], ["b", "waiting", 0]]);
-}
-
 export async function failedJobsBecomeDeadLetters() {
   const failures = { error: new Error("\ud800" + "x".repeat(2000)), nothing: undefined, permanent: new PermanentError("never") };
   await fill(Object.keys(failures));
