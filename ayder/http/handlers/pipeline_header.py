@@ -98,7 +98,10 @@ def _new_links(state: StateMachine, plan: Plan) -> list[TopicLink]:
     description = _parse(plan.request_headers.get(_KEY, b""))
     source_id = plan.commits[0].topic_id
     checked = {operation.topic_id for operation in plan.operations if isinstance(operation, NoErasure)}
-    joined = [*(topic_id for topic_id in checked if topic_id is not None and topic_id != source_id), *description.tables]
+    joined: list[int | str] = [
+        *(topic_id for topic_id in checked if topic_id is not None and topic_id != source_id),
+        *description.tables,
+    ]
 
     links = []
     for output_id in set(map(topic_of, plan.records)):

@@ -54,7 +54,9 @@ async def pipeline(client, source, into, *, key_field=None, described="tombstone
             row["key"] = str(key_field(json.loads(record["value"])))
             row["headers"] = {"sql-source": f"{source} {record['partition']} {record['offset']}"}
         produced.append({"produce": row})
-    commit = {"commit": {"topic": source, "group": into, "partition": partition, "offset": 0 if produced else -1}}
+    if not produced:
+        return None
+    commit = {"commit": {"topic": source, "group": into, "partition": partition, "offset": 0}}
     operations = [*produced, commit, *({"check": {"topic": topic, "last_erasure": 0}} for topic in checks)]
     rows = "labelled" if key_field else "same-key-and-time"
     headers = {b"ayder-pipeline": f"into={into}&rows={rows}&{described}".encode()} if described else {}
