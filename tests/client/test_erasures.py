@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 import trio
 
-from ayder.client import AsyncClient, Client, Invalid, NotFound
+from ayder.client import AsyncClient, Client, Conflict, Invalid, NotFound
 from ayder.client.erasures import Erasure, erase_call
 from ayder.client.testing import Node
 from tests.client.fake_cluster import FakeCluster, answer
@@ -60,3 +60,15 @@ def test_an_erasure_may_wait_for_readers_for_most_of_an_explicit_timeout():
     cluster.run(cluster.policy().execute(erase_call("k", "t", {}, 60)))
     assert "timeout_ms=60000" in cluster.asked[-1].url
     assert cluster.asked[-1].silence_s == pytest.approx(60, abs=0.01)
+
+
+@pytest.mark.slow
+def test_force_overrides_the_wait_for_a_reader(ayder):
+    topic = ayder.topic("erased.mirrored")
+    topic.create(1)
+    topic.send("home", key="ann")
+    topic.send(b"", key="ann", tombstone=True)
+    ayder.api("POST", "/broker/commit", {"topic": topic.name, "group": "mirror", "partition": 0, "offset": 0})
+    with pytest.raises(Conflict, match="group 'mirror'"):
+        ayder.erase("ann", topic.name)
+    assert "group 'mirror'" in ayder.erase("ann", topic.name, force=True).warnings[0]

@@ -98,10 +98,8 @@ def _new_links(state: StateMachine, plan: Plan) -> list[TopicLink]:
     description = _parse(plan.request_headers.get(_KEY, b""))
     source_id = plan.commits[0].topic_id
     checked = {operation.topic_id for operation in plan.operations if isinstance(operation, NoErasure)}
-    joined: list[int | str] = [
-        *(topic_id for topic_id in checked if topic_id is not None and topic_id != source_id),
-        *description.tables,
-    ]
+    joined: list[int | str] = [topic_id for topic_id in checked if topic_id is not None and topic_id != source_id]
+    joined += [namespace for namespace in description.tables if plan.principal.allows("kv", namespace)]
 
     links = []
     for output_id in set(map(topic_of, plan.records)):

@@ -62,9 +62,10 @@ def _require_no_reader_by_record_key(state: StateMachine, name: str) -> None:
     for spec in specs_of_queries(state):
         if isinstance(spec, StreamQuery) and spec.into.by_record_key and spec.source.topic == name:
             raise _refusal(name)
-    topic = state.catalogue.by_name.get(name)
-    for pipeline in () if topic is None else marks(state):
-        if topic and pipeline.source_id == topic.topic_id and pipeline.tombstones is Tombstones.PASSED and pipeline.exists(state):
+    if (topic := state.catalogue.by_name.get(name)) is None:
+        return
+    for pipeline in marks(state):
+        if pipeline.source_id == topic.topic_id and pipeline.tombstones is Tombstones.PASSED and pipeline.exists(state):
             raise _refusal(name)
 
 

@@ -63,6 +63,8 @@ class LinkSweeper:
 
         # A deleted topic still leads to whatever was made from it.
         links = list(stored_links(state.kv))
+        if not links:
+            return
         sources = {source for link in links for source in _sources_of(link)}
         needed = sources.union(state.catalogue.by_id, *(stream.topic_ids for stream in state.streams.by_name.values()))
         for link in links:

@@ -33,9 +33,9 @@ async def client(tmp_path):
 async def test_only_the_readers_of_an_erased_topic_load_their_state_again(client, monkeypatch):
     loaded, load = set(), StreamRunner._load
 
-    async def record_load(runner, machine):
+    async def record_load(runner, *arguments):
         loaded.add(runner.stream.name)
-        await load(runner, machine)
+        await load(runner, *arguments)
 
     async def catch_up():
         for topic in ("clicks", "counts", "l", "r", "other"):
