@@ -14,6 +14,7 @@ from contextlib import suppress
 from typing import Final, NamedTuple
 
 import attrs
+import trio
 
 from ayder.broker.reading.bounded_search import BoundedSearch
 from ayder.broker.reading.record_reader import Fetcher, Page, Slice
@@ -133,6 +134,7 @@ class _Pages:
     _pages: deque[ColumnPage]
 
     async def read(self, offset: int, max_records: int, max_bytes: int) -> ColumnPage:
+        await trio.lowlevel.checkpoint()
         return self._pages.popleft()
 
 

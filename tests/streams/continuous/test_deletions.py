@@ -62,14 +62,18 @@ async def test_a_key_that_is_too_long_for_the_table_still_reaches_the_topic():
         assert writer["without_key"] == 2
 
 
-async def test_an_output_topic_with_a_schema_is_refused():
+async def test_a_deletion_needs_no_value_in_an_output_topic_with_a_schema():
     async with running() as client:
-        await send(client, record(b"ann", MATCH))
+        await send(client, record(b"ann", MATCH), record(b"ann", OTHER))
         schema = {"type": "record", "name": "Row", "fields": [{"name": "b", "type": "long"}]}
         await client.call("PUT", "/schemas/row", {"type": "avro", "schema": schema}, ok=200)
         await client.post("/broker/topics", {"name": "out", "schema": {"name": "row"}})
-        response = await put(client, "q", UPSERTS, ok=422)
-        assert response["error"] == "schema_mismatch"
+        await put(client, "q", UPSERTS)
+        await until_read(client, "q")
+        assert [(bool(value), "ayder-tombstone" in headers) for _, value, headers in await output(client)] == [
+            (True, False),
+            (False, True),
+        ]
 
 
 @pytest.mark.parametrize("body", [FILTER, UPSERTS])
