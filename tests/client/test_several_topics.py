@@ -5,7 +5,10 @@ from functools import partial
 
 import pytest
 
-from ayder.client import Message, NotFound
+from ayder.client import Invalid, Message, NotFound
+from ayder.client.reading import commit_default_start
+from ayder.client.requests.following import Following
+from tests.client.fake_cluster import FakeCluster, answer
 
 
 @pytest.fixture
@@ -69,6 +72,13 @@ def test_default_from_does_not_hide_a_missing_topic_or_a_wrong_value(ayder, pref
         list(ayder.group(prefix).read(prefix, default_from="latest"))
     with pytest.raises(ValueError, match="default_from"):
         list(ayder.group(prefix).read(prefix, default_from="newest"))
+
+
+def test_default_from_is_refused_if_the_node_ignores_it():
+    page = {"messages": [{"value": "old"}], "next_cursor": "c"}
+    cluster = FakeCluster(a=answer(200, page, ayder_warning="default_from is not a parameter of this endpoint"))
+    with pytest.raises(Invalid, match=r"0\.10\.0"):
+        cluster.run(commit_default_start(Following(cluster.policy(), None, follow=False), "t", "g"))
 
 
 @pytest.mark.parametrize("suffix", ["", "*"])

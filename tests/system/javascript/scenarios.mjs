@@ -574,6 +574,21 @@ export async function partitionsStayInOrderAndAreGivenUp() {
   assert.deepEqual((await api("GET", queue)).workers, [null, null, null, null]);
 }
 
+export async function anOlderNodeCannotBreakTheOrderOfAPartition() {
+  await fill(["a", "b"]);
+  const older = await throughProxy(async (url, pass) => {
+    const reply = await pass(url.replace("&one_per_partition=1", ""));
+    return { ...reply, headers: { ...reply.headers, "ayder-warning": "one_per_partition is not a parameter of this endpoint" } };
+  });
+  const done = [];
+  const working = work((job) => done.push(job), { concurrency: 2, order: "partition" }, older);
+  await until(() => wasWarned("0.10.0"));
+  stop.abort();
+  await working;
+  assert.deepEqual(done, []);
+  assert.deepEqual(await jobs(), [["a", "waiting", 0], ["b", "waiting", 0]]);
+}
+
 export async function failedJobsBecomeDeadLetters() {
   const failures = { error: new Error("\ud800" + "x".repeat(2000)), nothing: undefined, permanent: new PermanentError("never") };
   await fill(Object.keys(failures));
