@@ -52,8 +52,8 @@ FAMILIES: dict[str, dict[str, Any]] = {
 class RareNode(LinkedNode):
     """A node on which faults strike at the worst moments.
 
-    Like the driver, it transfers leadership when its disk is full. It also withdraws as soon as it lacks a committed membership,
-    as if a peer told it at once, which must never keep the cluster from electing a leader.
+    Like the driver, it transfers leadership when its disk is full. It also withdraws if it lacks a committed membership, which
+    must never keep the cluster from electing a leader. In every other run, it is told so only once it campaigns or leads.
     """
 
     def make_core(self, **arguments: Any) -> Consensus:
@@ -64,7 +64,8 @@ class RareNode(LinkedNode):
     def on_tick(self, core: Consensus) -> None:
         super().on_tick(core)
         for index, _ in self.world.oracle.configurations[-1:]:
-            if index > self.broker.membership_epoch:
+            is_told = self.world.seed % 2 == 0 or core._poll is not None or core.leadership is not None
+            if is_told and index > self.broker.membership_epoch:
                 core.withdraw(index)
         self._full_disks.update(self.world.now / 1000)
         if not core.has_full_disk or core.transfer_to is not None:
