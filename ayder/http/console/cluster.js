@@ -1,11 +1,14 @@
 // Cluster view: members, roles, replication lag and leadership transfer.
 
-import { call, get, poll } from "./api.js";
+import { action, askToConfirm } from "./actions.js";
+import { get, write } from "./api.js";
 import { bytes, count, duration, h, show } from "./dom.js";
 import { levelOf } from "./health.js";
-import { action, askToConfirm, notify, Table } from "./parts.js";
+import { notify } from "./notifications.js";
+import { Table } from "./parts.js";
+import { poll } from "./polling.js";
 
-export async function clusterView({ page, signal, monitor }) {
+export function clusterView({ page, signal, monitor }) {
   const outcome = h("div.outcome");
   const note = h("p.quiet");
   const peer = (name, { node_id: id }) => monitor.reading?.value(`ayder_raft_peer_${name}`, { peer: id }) ?? null;
@@ -22,7 +25,7 @@ export async function clusterView({ page, signal, monitor }) {
         of: (member) => [`${member.node_id} `, isLocal(member) && h("span.badge", {}, "this node")],
       },
       { title: "State", of: (member) => stateOf(statusOf(member)) },
-      { title: "Role", of: (member) => h("span.badge", { class: member.is_leader && "good" }, roleOf(member)) },
+      { title: "Role", of: (member) => (monitor.lost ? null : roleBadge(member, monitor.reading?.ready)) },
       { title: "Lag", kind: "number", of: (member) => (member.is_leader ? "–" : count(statusOf(member)?.lag_entries)) },
       { title: "Round trip", kind: "number", of: (member) => measured(peer("round_trip_seconds", member)) },
       { title: "Sync time", kind: "number", of: (member) => measured(syncOf(member)) },
@@ -43,9 +46,8 @@ export async function clusterView({ page, signal, monitor }) {
       async () => {
         const consequence = "Writes pause briefly and then resume on the new leader.";
         if (!(await askToConfirm(`Transfer leadership to ${id}?`, consequence, "Transfer"))) return;
-        const done = await call("POST", ["ha", "transfer"], { body: { node_id: id } });
+        const done = await write("POST", ["ha", "transfer"], { body: { node_id: id } });
         notify(`${done.node_id} is now the leader in term ${done.term}.`);
-        await load();
       },
       { where: outcome },
     );
@@ -57,9 +59,10 @@ export async function clusterView({ page, signal, monitor }) {
     const legend = "Lag is the number of log entries that a node has not yet written to disk. Round trips start at this node.";
     show(note, nodes.length === 1 ? "This is a standalone node." : legend);
   };
-  page.append(h("h1", {}, "Cluster"), table.element, note, outcome);
+  page.classList.add("monitored");
+  page.append(h("h1", {}, "Cluster"), outcome, table.element, note);
   monitor.follow(signal, () => table.update(nodes));
-  await poll(2000, signal, load);
+  poll(2000, signal, load);
 }
 
 /** Create a note that appears on a follower, and links to the same view on the leader, which has the `missing` figures. */
@@ -76,8 +79,13 @@ export function followerNote(monitor, signal, missing) {
 }
 
 const measured = (seconds) => (seconds ? duration(seconds * 1000) : "–");
-const roleOf = (member) =>
-  (member.is_leader ? "leader" : member.is_voter ? "voter" : member.is_learner ? "learner" : "not a member");
+
+/** The membership comes from the leader, so without one it still names the last. */
+function roleBadge(member, ready) {
+  if (member.is_leader && ready?.leader !== null) return h("span.badge.good", {}, "leader");
+  return h("span.badge", {}, member.is_voter ? "voter" : member.is_learner ? "learner" : "not a member");
+}
+
 const stateOf = (member) => member && h("span.badge", { class: levelOf(member), title: member.reason ?? null }, member.state);
 
 /** Return the URL of another node's console. The user signs in again there; tokens are never passed between origins. */

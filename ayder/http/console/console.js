@@ -2,17 +2,20 @@
 //
 // Each view gets an abort signal that cancels its requests and timers when another view opens.
 
+import { closeDialogs, form } from "./actions.js";
 import { accepts, hasToken, onSignedOut, useToken } from "./api.js";
 import { clusterView } from "./cluster.js";
 import { h, show } from "./dom.js";
+import { field } from "./fields.js";
 import { groupsView } from "./groups.js";
 import { health } from "./health.js";
 import { keysView } from "./keys.js";
 import { fragment } from "./location.js";
 import { manualView } from "./manual.js";
 import { Monitor } from "./metrics.js";
-import { overview } from "./overview.js";
-import { closeDialogs, errorNotice, field, form } from "./parts.js";
+import { outdatedNotice } from "./outdated.js";
+import { overviewView } from "./overview.js";
+import { untilLoaded } from "./polling.js";
 import { queryView } from "./query.js";
 import { queuesView } from "./queues.js";
 import { schedulesView } from "./schedules.js";
@@ -23,7 +26,7 @@ import { topicsView } from "./topics.js";
 import { webhooksView } from "./webhooks.js";
 
 const VIEWS = {
-  overview: ["Overview", overview],
+  overview: ["Overview", overviewView],
   topics: ["Topics", topicsView],
   groups: ["Groups", groupsView],
   queues: ["Queues", queuesView],
@@ -40,7 +43,8 @@ const VIEWS = {
 const LOOPBACK = /^(localhost|127\.\d+\.\d+\.\d+|\[::1\])$/;
 
 const page = h("main", { id: "page", tabindex: "-1" });
-const monitor = new Monitor();
+const viewFrame = h("div.view-frame");
+let monitor = null;
 let session = new AbortController();
 let currentView = new AbortController();
 
@@ -59,7 +63,7 @@ function decoded(part) {
   }
 }
 
-async function open() {
+function open() {
   currentView.abort();
   closeDialogs();
   currentView = new AbortController();
@@ -73,15 +77,16 @@ async function open() {
   scrollTo(0, 0);
   document.querySelector("nav [aria-current]").scrollIntoView({ block: "nearest", inline: "nearest" });
   document.title = `${path[0] ?? title} · ayder`;
-  const content = h("div.view");
-  const problem = h("div");
-  signal.addEventListener("retry", ({ detail }) => show(problem, detail && errorNotice(detail, "Request failed; retrying")));
-  page.replaceChildren(problem, content);
-  try {
-    await view({ page: content, path, query, signal, monitor });
-  } catch (error) {
-    if (!signal.aborted) content.append(errorNotice(error));
-  }
+  // A view whose first requests fail is opened again, so each attempt has its own signal.
+  let attempt = null;
+  signal.addEventListener("abort", () => attempt.abort());
+  untilLoaded(signal, async () => {
+    attempt?.abort();
+    attempt = new AbortController();
+    const content = h("div.view");
+    viewFrame.replaceChildren(content);
+    await view({ page: content, path, query, signal: attempt.signal, monitor });
+  });
 }
 
 /** Create the one-line node status shown on every page, and keep the page's health colour up to date. */
@@ -91,8 +96,8 @@ function statusLine() {
   monitor.follow(session.signal, () => {
     const { level, title } = health(monitor);
     document.body.dataset.health = level;
-    const { reading } = monitor;
-    show(text, reading ? `${reading.node} · ${reading.ready.role}` : "");
+    const { reading, lost } = monitor;
+    show(text, reading && [reading.node, !lost && ` · ${reading.ready.role}`]);
     show(problem, level === "good" || level === "none" ? "" : title);
   });
   return line;
@@ -100,6 +105,8 @@ function statusLine() {
 
 function signedIn() {
   session = new AbortController();
+  monitor = new Monitor(); // another token may see other metrics
+  page.replaceChildren(outdatedNotice(viewFrame, monitor, session.signal), viewFrame);
   const links = Object.entries(VIEWS).map(([name, [title]]) => h("li", {}, h("a", { href: `#/${name}` }, title)));
   const signOut = h("button.plain", { type: "button", onclick: () => signedOut() }, "Sign out");
   const brand = h("a.brand", { href: "#/overview" }, h("img", { src: "icon.svg", alt: "", width: 24, height: 24 }), "ayder");
@@ -108,7 +115,7 @@ function signedIn() {
     h("header", {}, skip, brand, h("nav", { "aria-label": "Views" }, h("ul", {}, links)), statusLine(), signOut),
     page,
   );
-  monitor.run(session.signal).catch(() => {});
+  monitor.run(session.signal);
   open();
 }
 
@@ -128,7 +135,7 @@ function signedOut() {
   });
   const hint =
     "Kept until you close this tab. With no tokens configured, use dev on loopback, or else the token printed at start-up.";
-  const sign = form([field("Token", token, hint)], "Sign in", async (_form, outcome) => {
+  const sign = form([field("Token", token, hint)], "Sign in", async (outcome) => {
     if (!(await accepts(token.value))) {
       outcome.replaceChildren(h("div.notice.failed", {}, "Invalid token. Check it and try again."));
       token.select();

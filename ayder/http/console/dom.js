@@ -36,8 +36,31 @@ function populate(element, classes, attributes, children) {
   return element;
 }
 
+/** The content that `show` has withheld from each element with a held button. */
+const postponed = new Map();
+
+/**
+ * Disable a button, and keep `show` from replacing it with an enabled one, such as Pause with Resume.
+ *
+ * Return the function that releases it.
+ */
+export function hold(button) {
+  button.disabled = true;
+  button.classList.add("held");
+  return () => {
+    button.disabled = false;
+    button.classList.remove("held");
+    for (const [element, content] of [...postponed]) show(element, content);
+  };
+}
+
 /** Replace the children of `element` only if they differ from `content`, which preserves focus, selection and scrolling. */
 export function show(element, ...content) {
+  if (element.querySelector("button.held")) {
+    postponed.set(element, content);
+    return element;
+  }
+  postponed.delete(element);
   const wanted = content
     .flat(Infinity)
     .filter((part) => part !== null && part !== undefined && part !== false)
@@ -123,6 +146,15 @@ export function dateTime(milliseconds, { exact = false } = {}) {
   const day = `${at.getFullYear()}-${pad2(at.getMonth() + 1)}-${pad2(at.getDate())}`;
   const fraction = exact ? `.${String(at.getMilliseconds()).padStart(3, "0")}` : "";
   return `${day} ${clock(milliseconds)}${fraction} ${zone(milliseconds)}`;
+}
+
+/** Format a time as 2026-12-17 18:47:45 in a named time zone. Return null if the browser does not know that zone. */
+export function dateTimeIn(timeZone, milliseconds) {
+  try {
+    return new Date(milliseconds).toLocaleString("sv", { timeZone }); // the Swedish format is that of ISO 8601
+  } catch {
+    return null;
+  }
 }
 
 /** Format a time of day as 18:47:45. */

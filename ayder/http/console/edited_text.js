@@ -1,26 +1,44 @@
-// Applies an edit made in a text area to the original text without changing any other character.
+// Follows the edits in a text area, so that the line endings that the user has not touched stay as they are.
 //
 // A text area converts every line ending to LF, so its value can differ from the original even if nothing was edited.
 
-const normalise = (text) => text.replace(/\r\n?/g, "\n");
+const LINE_ENDING = /\r\n?|\n/g;
 
-/** Convert an index in the normalised text to the corresponding index in the original. */
-function originalIndex(original, characters) {
-  let at = 0;
-  for (let passed = 0; passed < characters; passed += 1) at += original.startsWith("\r\n", at) ? 2 : 1;
-  return at;
-}
+export const withLineFeeds = (text) => text.replace(LINE_ENDING, "\n");
 
-/** Return `original` with only the edited span replaced. Inserted lines use the original's first line ending. */
-export function edited(original, typed) {
-  const before = normalise(original);
-  const shorter = Math.min(before.length, typed.length);
-  let head = 0;
-  while (head < shorter && before[head] === typed[head]) head += 1;
-  let tail = 0;
-  while (tail < shorter - head && before.at(-1 - tail) === typed.at(-1 - tail)) tail += 1;
-  const lineEnd = /\r\n?|\n/.exec(original)?.[0] ?? "\n";
-  const added = typed.slice(head, typed.length - tail).replaceAll("\n", lineEnd);
-  const rest = original.slice(originalIndex(original, before.length - tail));
-  return original.slice(0, originalIndex(original, head)) + added + rest;
+const countLineFeeds = (text) => text.split("\n").length - 1;
+
+export class EditedText {
+  constructor(original) {
+    this.text = withLineFeeds(original);
+    this.endings = original.match(LINE_ENDING) ?? [];
+    this.newEnding = this.endings[0] ?? "\n";
+  }
+
+  /** Apply one edit, which has led to the text `typed`. It ends at `caret`, which tells it from the same edit of a neighbour. */
+  update(typed, caret = 0) {
+    const before = this.text;
+    const shorter = Math.min(before.length, typed.length);
+    let tail = 0;
+    while (tail < Math.min(shorter, typed.length - caret) && before.at(-1 - tail) === typed.at(-1 - tail)) tail += 1;
+    let head = 0;
+    while (head < shorter - tail && before[head] === typed[head]) head += 1;
+
+    const first = countLineFeeds(before.slice(0, head));
+    const removed = countLineFeeds(before.slice(head, before.length - tail));
+    const added = countLineFeeds(typed.slice(head, typed.length - tail));
+    // Lines that are replaced by as many others keep their endings.
+    if (added !== removed) {
+      const inserted = Array(added).fill(this.newEnding);
+      this.endings = [...this.endings.slice(0, first), ...inserted, ...this.endings.slice(first + removed)];
+    }
+    this.text = typed;
+  }
+
+  toString() {
+    const lines = this.text.split("\n");
+    // A CR that is directly followed by an LF would become one line ending.
+    const wouldMerge = (at) => this.endings[at] === "\r" && lines[at + 1] === "" && this.endings[at + 1] === "\n";
+    return lines.map((line, at) => line + (wouldMerge(at) ? "\r\n" : (this.endings[at] ?? ""))).join("");
+  }
 }

@@ -1,30 +1,42 @@
 // Consumer group views: committed offsets, lag, members, offset reset and deletion.
 
-import { call, get, listAll, poll } from "./api.js";
+import { action, askToConfirm, form, sheet } from "./actions.js";
+import { get, InputError, listAll, write } from "./api.js";
 import { followerNote } from "./cluster.js";
 import { deleteProgress } from "./deletion.js";
 import { ago, count, dateTime, h, lagText, plural, show, sum, TIME_LABEL } from "./dom.js";
-import { recordUrl, topicLink } from "./location.js";
-import {
-  action,
-  askToConfirm,
-  dropdown,
-  field,
-  filterField,
-  form,
-  notify,
-  pageLinks,
-  problemCount,
-  properties,
-  Table,
-} from "./parts.js";
+import { ChoiceField, dropdown, field } from "./fields.js";
+import { groupUrl, queueUrl, recordUrl, topicLink } from "./location.js";
+import { resultNotice } from "./notifications.js";
+import { filterField, pageLinks, problemCount, properties, Table } from "./parts.js";
+import { poll } from "./polling.js";
+import { deadBadge } from "./queues.js";
 import { offsetAtTime } from "./reading.js";
 
 const PAGE = 1000;
+const SHOWN_PROBLEMS = 20;
+const MAX_TOPICS_ASKED = 10;
 
 export const groupsView = (route) => (route.path.length ? groupView(route) : listView(route));
 
-const groupUrl = (group) => `#/groups/${encodeURIComponent(group)}`;
+const REDRIVE_SUFFIX = ".redrive";
+
+/** Say what a group is for if the node has created it to track a queue's dead letters, or else return null. */
+function redriveRole(group) {
+  if (!group.endsWith(REDRIVE_SUFFIX)) return null;
+  const queue = group.slice(0, -REDRIVE_SUFFIX.length);
+  const effect = "If it is deleted or rewound, those become dead letters again, and a redrive repeats them.";
+  return `This group records which dead letters of ${queue} have been redriven or discarded. ${effect}`;
+}
+
+const nameOf = ({ group }) => [
+  h("a", { href: groupUrl(group) }, group),
+  redriveRole(group) && [" ", h("span.badge", { title: redriveRole(group) }, "tracks redrives")],
+];
+
+/** Create a notice for each of a group's problems. */
+export const groupProblems = ({ problems = [] }, subject = "This group") =>
+  problems.map(({ kind, message }) => h("div.notice", {}, subject, ` is ${kind.replace("_", " ")}: ${message}.`));
 
 /** Return the columns for a group's lag. `figures` returns an item's `lag`, `lag_seconds` and `removed`. */
 const lagColumns = (figures = (item) => item) =>
@@ -52,10 +64,10 @@ function lagIn(reading, group) {
   };
 }
 
-async function listView({ page, query, signal, monitor }) {
+function listView({ page, query, signal, monitor }) {
   const table = new Table(
     [
-      { title: "Group", kind: "wide", of: ({ group }) => h("a", { href: groupUrl(group) }, group), by: ({ group }) => group },
+      { title: "Group", kind: "wide", of: nameOf, by: ({ group }) => group },
       { title: "Committed partitions", kind: "number", of: (item) => count(item.partitions), by: (item) => item.partitions },
       ...lagColumns(({ group }) => lagIn(monitor.reading, group)),
     ],
@@ -66,30 +78,34 @@ async function listView({ page, query, signal, monitor }) {
   let groups = null;
   const update = () => groups && table.update(groups.filter(({ group }) => filter.matches(group)));
   const filter = filterField("Filter groups", update);
-  page.append(h("div.title", {}, h("h1", {}, "Consumer groups"), h("div.tools", {}, filter.element)), table.element, more);
+  const problems = h("div");
+  const title = h("div.title", {}, h("h1", {}, "Consumer groups"), h("div.tools", {}, filter.element));
+  page.append(title, problems, table.element, more);
   page.append(followerNote(monitor, signal, "the lag of groups that have not committed, or that read rocket topics"));
   monitor.follow(signal, update);
-  await poll(5000, signal, async () => {
+  poll(5000, signal, async () => {
     const listed = await get(["broker", "groups"], { query: { limit: PAGE, after }, signal });
     groups = listed.groups;
     update();
     show(more, pageLinks(listed.next_after));
+    const troubled = await get(["broker", "groups"], { query: { problems: 1, limit: SHOWN_PROBLEMS }, signal });
+    show(problems, troubled.groups.flatMap((item) => groupProblems(item, nameOf(item))).slice(0, SHOWN_PROBLEMS));
   });
 }
 
 /** Show the groups that read one topic. */
-export async function groupsOfTopic({ page, topic, signal }) {
+export function topicGroupsView({ page, topic, signal }) {
   const table = new Table(
     [
-      { title: "Group", kind: "wide", of: ({ group }) => h("a", { href: groupUrl(group) }, group), by: ({ group }) => group },
+      { title: "Group", kind: "wide", of: nameOf, by: ({ group }) => group },
       { title: "Committed partitions", kind: "number", of: (item) => count(item.partitions), by: (item) => item.partitions },
       ...lagColumns(),
     ],
     { key: (item) => item.group, empty: "No group reads this topic." },
   );
   page.append(table.element);
-  await poll(3000, signal, async () => {
-    table.update((await get(["broker", "groups"], { query: { topic, limit: PAGE }, signal })).groups);
+  poll(3000, signal, async () => {
+    table.update((await get(["broker", "groups"], { query: { topic: topic.name, limit: PAGE }, signal })).groups);
   });
 }
 
@@ -99,7 +115,7 @@ const progress = ({ log_start_offset: start, high_watermark: end, lag }) => (end
 
 const percentage = (item) => `${Math.floor(progress(item) * 100)}%`;
 
-async function groupView({ page, path: [group], signal }) {
+function groupView({ page, path: [group], signal }) {
   const head = h("div");
   const table = new Table(
     [
@@ -118,42 +134,50 @@ async function groupView({ page, path: [group], signal }) {
     { key: (item) => `${item.topic} ${item.partition}` },
   );
   const members = memberList();
-  const reset = h("details.sheet");
-  let [shownTopics, latest] = ["", null];
+  const reset = resetForm(group);
+  let latest = null;
   const load = async () => {
     latest = await get(["broker", "groups", group], { signal });
     const { lag, lag_seconds: seconds, removed, partitions } = latest;
     table.update(partitions);
     members.update(latest.members);
     const topics = [...new Set(partitions.map(({ topic }) => topic))];
+    reset.addTopics(topics);
+    const queues = (await queuesOf(group, topics, signal)).filter((queue) => queue.dead_letter);
+    const deadLink = (queue) => h("a", { href: `${queueUrl(queue)}?state=dead` }, deadBadge(queue));
     show(
       head,
+      redriveRole(group) && h("p.quiet", {}, redriveRole(group)),
+      groupProblems(latest),
       properties([
         ["Lag", plural(lag, "record")],
         ["Time lag", lagText(seconds)],
         ["Lost to retention", problemCount(removed)],
+        ...queues.map((queue) => [topics.length > 1 ? `Dead letters of ${queue.topic}` : "Dead letters", deadLink(queue)]),
         ["Topics", count(topics.length)],
         ["Partitions", count(partitions.length)],
       ]),
     );
-    if (shownTopics !== topics.join()) {
-      shownTopics = topics.join();
-      reset.replaceChildren(h("summary.button", {}, "Reset offsets"), resetForm(group, topics, load));
-    }
   };
   page.append(
     h("p.breadcrumbs", {}, h("a", { href: "#/groups" }, "Consumer groups"), " /"),
-    h("div.title", {}, h("h1", {}, group), reset),
+    h("div.title", {}, h("h1", {}, group), sheet("Reset offsets", reset.element)),
     head,
     table.element,
     members.element,
     deleteSection(group, () => latest),
   );
-  await poll(2000, signal, load);
+  poll(2000, signal, load);
+}
+
+async function queuesOf(group, topics, signal) {
+  const queries = topics.length > MAX_TOPICS_ASKED ? [{}] : topics.map((topic) => ({ topic }));
+  const lists = await Promise.all(queries.map((query) => listAll(["broker", "queues"], signal, query)));
+  return lists.flat().filter((queue) => queue.group === group);
 }
 
 /** Create the list of the running consumers that share the partitions. Return its `element` and `update`. */
-function memberList() {
+export function memberList() {
   const ownedBy = ({ partitions }) => {
     const lines = Object.entries(partitions).map(([topic, numbers]) => h("div", {}, topicLink(topic), `: ${numbers.join(", ")}`));
     return lines.length ? h("div", {}, lines) : "none";
@@ -171,12 +195,9 @@ function memberList() {
 
 const at = ({ topic, partition }, offset) => h("a", { href: recordUrl(topic, { partition, offset }) }, count(offset));
 
-/** Create the form that resets a group's offsets in one partition or all partitions of a topic. */
-function resetForm(group, topics, load) {
-  const topic = dropdown(
-    topics.map((name) => [name, name]),
-    topics[0],
-  );
+/** Create the form that resets a group's offsets in one or all partitions of a topic. Return its `element` and `addTopics`. */
+function resetForm(group) {
+  const topic = new ChoiceField("Topic", []);
   const partition = h("input", { type: "number", min: 0, placeholder: "all" });
   const to = dropdown(
     [
@@ -201,9 +222,9 @@ function resetForm(group, topics, load) {
   };
   to.addEventListener("change", choose);
   choose();
-  const where = [field("Topic", topic), field("Partition", partition), field("Reset to", to), offsetField, timeField];
+  const where = [topic.element, field("Partition", partition), field("Reset to", to), offsetField, timeField];
   const parts = h("div.fields", {}, where);
-  return form([parts], "Reset", async (_form, outcome) => {
+  const element = form([parts], "Reset", async (outcome) => {
     const where = partition.value ? `partition ${partition.value} of ${topic.value}` : `all partitions of ${topic.value}`;
     const targets = { offset: `offset ${offset.value}`, time: dateTime(new Date(time.value).getTime()) };
     const target = targets[to.value] ?? to.selectedOptions[0].text;
@@ -215,19 +236,17 @@ function resetForm(group, topics, load) {
       time: (item) => offsetAtTime(topic.value, item, new Date(time.value).getTime()),
     }[to.value];
     const effect = await describeReset(group, topic.value, only.partition, offsetIn);
-    const advice = "Consumers that share follow the reset. Stop any others first, or their commits will undo it.";
+    const advice =
+      redriveRole(group) ?? "Consumers that share follow the reset. Stop any others first, or their commits will undo it.";
     if (!(await askToConfirm(`Reset ${group}?`, `Resets ${where} to ${target}. ${effect} ${advice}`, "Reset"))) return;
-    let response;
-    if (to.value === "offset") response = await moveTo(group, topic.value, only.partition, Number(offset.value));
+    if (to.value === "offset") await moveTo(group, topic.value, only.partition, Number(offset.value));
     else {
       const position = to.value === "time" ? `time:${new Date(time.value).toISOString()}` : to.value;
-      const body = { topic: topic.value, to: position, ...only };
-      response = await call("POST", ["broker", "groups", group, "reset"], { body });
+      await write("POST", ["broker", "groups", group, "reset"], { body: { topic: topic.value, to: position, ...only } });
     }
-    if (response.warning) show(outcome, h("div.notice.forbidden", {}, h("strong", {}, "Warning: "), response.warning));
-    notify(`Reset ${group} to ${target}.`);
-    await load();
+    show(outcome, resultNotice(`Reset ${group} to ${target}.`));
   });
+  return { element, addTopics: (names) => topic.addOptions(names) };
 }
 
 /** Say how many records a reset would skip and repeat. `offsetIn` returns the group's new next offset in a partition. */
@@ -241,15 +260,15 @@ async function describeReset(group, topic, partition, offsetIn) {
 
 /** Reset a group to an offset. When all partitions are reset, the offset is clamped to each partition's range. */
 async function moveTo(group, topic, partition, offset) {
-  const { partitions } = await get(["broker", "topics", topic]);
+  const { partitions, topic_id: id } = await get(["broker", "topics", topic]);
   const body = partitions
     .filter((item) => partition === undefined || item.partition === partition)
     .map((item) => {
       const next = partition === undefined ? Math.min(Math.max(offset, item.log_start_offset), item.high_watermark) : offset;
-      return { topic, group, partition: item.partition, next_offset: next, reset: true };
+      return { topic, topic_id: id, group, partition: item.partition, next_offset: next, reset: true };
     });
-  if (!body.length) throw new Error(`${topic} has no partition ${partition}`);
-  return call("POST", ["broker", "commit"], { body });
+  if (!body.length) throw new InputError(`${topic} has no partition ${partition}`);
+  await write("POST", ["broker", "commit"], { body });
 }
 
 /** Return elements that list the group's queues if it has several, because they may belong to different applications. */
@@ -263,30 +282,23 @@ async function sharedQueues(group) {
   ];
 }
 
-/** Listing all queues can take a while, so the dialog opens first. Whoever confirms before the list appears is asked again. */
-async function confirmDeletion(group, consequence) {
-  const details = h("div");
-  const ask = () => askToConfirm(`Delete ${group}?`, consequence, "Delete group", { name: group, details });
-  const listed = sharedQueues(group).then((elements) => details.append(...elements));
-  listed.catch((error) => details.append(h("p", {}, `Its queues cannot be listed: ${error.message}`)));
-
-  if (!(await ask())) return false;
-  const wasShown = details.hasChildNodes();
-  await listed;
-  return wasShown || !details.hasChildNodes() || ask();
-}
-
 function deleteSection(group, latestInfo) {
   const outcome = h("div.outcome");
   const remove = action(
     "Delete group",
     async () => {
-      const { lag, partitions } = latestInfo() ?? (await get(["broker", "groups", group]));
+      const { lag, partitions, members } = latestInfo() ?? (await get(["broker", "groups", group]));
       const lost =
         `The group's queues and its offsets in ${plural(partitions.length, "partition")} will be deleted. It has ` +
         `${plural(lag, "record")} left to process. A new group with this name starts from scratch.`;
-      const sqs = group === "sqs" ? "Every SQS queue belongs to this group and will be deleted. " : "";
-      if (!(await confirmDeletion(group, sqs + lost))) return;
+      const consequence = [
+        group === "sqs" && "Every SQS queue belongs to this group and will be deleted.",
+        redriveRole(group),
+        members.length > 0 && `Its ${plural(members.length, "running member")} would replay everything from the oldest record.`,
+        lost,
+      ];
+      const options = { name: group, details: sharedQueues(group) };
+      if (!(await askToConfirm(`Delete ${group}?`, consequence.filter(Boolean).join(" "), "Delete group", options))) return;
       if (await deleteProgress(["broker", "groups", group], group)) location.hash = "#/groups";
     },
     { kind: "danger", where: outcome },

@@ -4,10 +4,11 @@ import { count, plural } from "./dom.js";
 
 const FULL = 0.85;
 const STATES = { behind: "is lagging", repairing: "is being repaired", unreachable: "is unreachable" };
+const NO_LEADER = { level: "bad", text: "No leader", detail: "Reads and writes fail until a majority of voters elects one." };
 const ORDER = ["good", "warn", "bad"];
 
 /** Return the health level for a node's state. */
-export const levelOf = ({ state }) => ({ ready: "good", unreachable: "bad" })[state] ?? "warn";
+export const levelOf = ({ state }) => ({ ready: "good", "not ready": "bad", unreachable: "bad" })[state] ?? "warn";
 
 /** Return `{level, title, problems}` for a `Monitor`. `problems` is `[{level, text, detail, href}]`, most severe first. */
 export function health({ reading, lost, nodes }) {
@@ -19,6 +20,7 @@ export function health({ reading, lost, nodes }) {
   const { ready, node: nodeId } = reading;
   return summarise(
     [
+      ...(ready.leader === null ? [NO_LEADER] : []),
       ...(ready.reasons ?? []).map((reason) => ({ level: "bad", text: `${nodeId} is not ready`, detail: reason })),
       ...nodes.filter(({ state }) => state in STATES).map((node) => nodeProblem(node, nodes)),
       ...(ready.warnings ?? []).map(warningProblem),

@@ -1,18 +1,22 @@
 // The page of one job: its state, worker, attempts, failure reason, headers and value, and the actions that apply to it.
 
-import { get, poll } from "./api.js";
+import { get } from "./api.js";
 import { count, duration, h, show } from "./dom.js";
 import { actionButton, appliesTo, applyAction, positionText, runningTime, stateBadge, taskName, workerName } from "./jobs.js";
 import { queueBreadcrumbs, queueUrl, recordUrl } from "./location.js";
 import { properties } from "./parts.js";
+import { poll } from "./polling.js";
 import { recordDetails } from "./records.js";
 import { decodeMessages } from "./schema_values.js";
 import { taskOutcome } from "./task_result.js";
-import { queueTitle, taskQueue, recognise } from "./task_store.js";
+import { queueTitle, recognise, taskQueue } from "./task_store.js";
 
 const LABELS = { "run-now": "Run now", cancel: "Cancel job", redrive: "Redrive" };
+const FINISHED =
+  "A finished job was acknowledged, cancelled or purged, or its dead letter was discarded or redriven as a new job. " +
+  "The queue does not record which.";
 
-export async function jobView({ page, path: [topic, group, partition, offset], signal }) {
+export function jobView({ page, path: [topic, group, partition, offset], signal }) {
   const queuePath = ["broker", "queue", topic, group];
   const path = [...queuePath, "jobs", partition, offset];
   const [tools, outcome] = [h("div.buttons"), h("div.outcome", { "aria-live": "polite" })];
@@ -29,9 +33,7 @@ export async function jobView({ page, path: [topic, group, partition, offset], s
   );
   let [info, details, shown, shownResult] = [null, null, null, null];
   const button = (verb, job) => {
-    const run = async () => {
-      if (await applyAction(verb, LABELS[verb], queuePath, [job], outcome)) await reload();
-    };
+    const run = () => applyAction(verb, LABELS[verb], queuePath, [job], outcome);
     return actionButton(verb, LABELS[verb], run, outcome);
   };
   let buttons = null;
@@ -52,13 +54,13 @@ export async function jobView({ page, path: [topic, group, partition, offset], s
       shown = version;
     }
     const ofTask = taskQueue(info) && (await taskOutcome(taskQueue(info), job, details.record, signal));
-    show(status, jobStatus(job, ofTask));
+    show(status, jobStatus(job, ofTask), !ofTask && job.state === "finished" && h("p.quiet", {}, FINISHED));
     // Comparing with the page would undo "Show more" in a long result.
     const parts = h("div", {}, ofTask?.parts);
     if (parts.textContent !== shownResult) result.replaceChildren(parts);
     shownResult = parts.textContent;
   };
-  await poll(2000, signal, reload);
+  poll(2000, signal, reload);
 }
 
 function jobStatus(job, ofTask) {

@@ -1,9 +1,12 @@
 // Job lists of the queue view, and the actions on jobs. The user selects jobs in a list and applies an action to them.
 
-import { call, get } from "./api.js";
+import { action, askToConfirm } from "./actions.js";
+import { get, isTransient, write } from "./api.js";
 import { bytes, count, dateTime, duration, h, keyText, plural, show } from "./dom.js";
 import { fragment, jobUrl, setParameters, withParameters } from "./location.js";
-import { action, askToConfirm, errorNotice, Table } from "./parts.js";
+import { resultNotice } from "./notifications.js";
+import { errorNotice, Table, viewButton } from "./parts.js";
+import { refreshNow } from "./polling.js";
 import { expiryWarning } from "./task_expiry.js";
 
 const PAGE = 25;
@@ -125,25 +128,23 @@ export async function applyAction(verb, label, path, chosen, outcome, prompt = n
   if (verb === "redrive" && !(await confirmRedrive(path, chosen, prompt))) return false;
   let changed = 0;
   let failure = null;
-  let warning = null;
   const problems = [];
   try {
     for await (const response of sendInBatches([...path, verb], jobs)) {
       changed += response[counted];
-      warning ??= response.warning;
       for (const job of response.refused ?? []) {
         problems.push(`${positionText(job)} was not changed: ${REFUSALS[job.reason] ?? job.reason}.`);
       }
+      if (response.skipped) problems.unshift(`${plural(response.skipped, "job")} skipped.`);
       if (response.failed) problems.unshift(`${plural(response.failed, "job")} could not be moved.`);
     }
   } catch (error) {
     if (!changed) throw error;
     failure = errorNotice(error, "The request for the remaining jobs failed");
   }
-  if (warning) problems.unshift(`Warning: ${warning}.`);
   const omitted = problems.length > PAGE ? [`And ${count(problems.length - PAGE)} more.`] : [];
   const lines = [`${plural(changed, "job")} ${done}.`, ...problems.slice(0, PAGE), ...omitted].map((line) => h("p", {}, line));
-  show(outcome, h(`div.notice.${problems.length || failure ? "forbidden" : "done"}`, {}, lines), failure);
+  show(outcome, resultNotice(lines, { isPartial: problems.length > 0 || failure !== null }), failure);
   return true;
 }
 
@@ -152,7 +153,7 @@ async function* sendInBatches(path, allJobs) {
     const jobs = allJobs.slice(start, start + MAX_JOBS_PER_REQUEST);
     let response = {};
     do {
-      response = await call("POST", path, { body: { jobs, cursor: response.next_cursor } });
+      response = await write("POST", path, { body: { jobs, cursor: response.next_cursor } });
       yield response;
     } while (response.next_cursor);
   }
@@ -161,12 +162,8 @@ async function* sendInBatches(path, allJobs) {
 /** One page of a queue's jobs, with a check box for each and buttons that act on the selection. */
 class JobList {
   #choices = new Map();
-  #latestRequest = 0;
 
-  /**
-   * `queue` is `{topic, group, path, reload, signal}`: the queue's names and API path, a function that refreshes the whole view,
-   * and the view's signal.
-   */
+  /** `queue` is `{topic, group, path, signal}`: the queue's names and API path, and the view's signal. */
   constructor(queue, { state, columns, verbs, empty }) {
     Object.assign(this, { queue, state, empty, task: fragment().query.get("task") });
     [this.problem, this.pages, this.outcome] = [h("div"), h("span.buttons"), h("div.outcome", { "aria-live": "polite" })];
@@ -188,17 +185,15 @@ class JobList {
 
   /** Fetch and show the current page. A rejected request is shown in place of the list, so the rest of the view still works. */
   async load() {
-    const request = ++this.#latestRequest;
     const cursor = fragment().query.get("cursor");
     let page = { jobs: [], next_cursor: null };
     let problem = null;
     try {
       page = await this.#fetchPage(cursor);
     } catch (error) {
-      if (!(error.status >= 400 && error.status < 500)) throw error;
+      if (!error.status || isTransient(error)) throw error;
       problem = errorNotice(error);
     }
-    if (request !== this.#latestRequest) return;
     const keys = new Set(page.jobs.map(jobKey));
     for (const key of this.#choices.keys()) if (!keys.has(key)) this.#choices.delete(key);
     show(this.problem, problem);
@@ -208,8 +203,8 @@ class JobList {
     this.tools.hidden = !page.jobs.length && !cursor && !page.next_cursor;
     // The old buttons stay while their labels are the same, so they must look up the cursor when they are clicked.
     this.nextCursor = page.next_cursor;
-    const first = cursor && action("First page", () => this.#turnTo(null));
-    show(this.pages, first, page.next_cursor && action("Next page", () => this.#turnTo(this.nextCursor)));
+    const first = cursor && viewButton("First page", () => this.#turnTo(null));
+    show(this.pages, first, page.next_cursor && viewButton("Next page", () => this.#turnTo(this.nextCursor)));
     this.#selectionChanged();
   }
 
@@ -245,7 +240,7 @@ class JobList {
 
   #turnTo(cursor) {
     setParameters({ cursor });
-    return this.load();
+    refreshNow();
   }
 
   #selectAll(isSelected) {
@@ -254,25 +249,24 @@ class JobList {
   }
 
   /** Return the selected jobs to which an action applies. */
-  #selected(verb) {
+  selected(verb) {
     const isSelected = (job) => this.#choices.get(jobKey(job)).control.checked;
     return this.table.items.filter((job) => isSelected(job) && appliesTo(verb, job));
   }
 
   #selectionChanged() {
-    for (const [verb, holder] of this.buttons) holder.disabled = !this.#selected(verb).length;
+    for (const [verb, holder] of this.buttons) holder.disabled = !this.selected(verb).length;
     this.all.checked = this.#choices.size > 0 && [...this.#choices.values()].every((cell) => cell.control.checked);
   }
 
   /** Create an action's button. It is in a field set, which stays disabled without a selection while `action` enables it. */
   #button(verb) {
-    return h("fieldset.bare", {}, actionButton(verb, ACTIONS[verb].label, () => this.#apply(verb), this.outcome));
+    return h("fieldset.bare", {}, actionButton(verb, ACTIONS[verb].label, () => this.apply(verb), this.outcome));
   }
 
-  async #apply(verb) {
-    if (!(await applyAction(verb, ACTIONS[verb].label, this.queue.path, this.#selected(verb), this.outcome))) return;
-    this.#selectAll(false);
-    await this.queue.reload();
+  /** Apply an action to the selected jobs. */
+  async apply(verb) {
+    if (await applyAction(verb, ACTIONS[verb].label, this.queue.path, this.selected(verb), this.outcome)) this.#selectAll(false);
   }
 }
 

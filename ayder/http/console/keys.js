@@ -1,10 +1,14 @@
 // KV store views: namespaces, their keys, and an editor that uses compare-and-set.
 
-import { call, get, poll } from "./api.js";
+import { action, askToConfirm, form, sheet } from "./actions.js";
+import { ApiError, get, InputError, write } from "./api.js";
 import { bytes, count, dateTime, duration, h, keyText, plural, show } from "./dom.js";
+import { EditForm } from "./edit_form.js";
+import { field, fieldRow, NumberField, TextAreaField, TextField } from "./fields.js";
 import { setParameters } from "./location.js";
-import { action, askToConfirm, field, form, notify, pageLinks, properties, Table } from "./parts.js";
-import { edited } from "./edited_text.js";
+import { notify } from "./notifications.js";
+import { pageLinks, properties, Table, viewButton } from "./parts.js";
+import { poll, refreshNow } from "./polling.js";
 import { exactTextOf, fromBase64, textOf, valueView } from "./values.js";
 
 const PAGE = 100;
@@ -18,17 +22,17 @@ export const keysView = (route) => [namespacesView, namespaceView, keyView][Math
 const keyUrl = (...path) => `#/keys/${path.map(encodeURIComponent).join("/")}`;
 
 /** Write a key only if it still has `version`. Version 0 means that the key must not exist. */
-const put = (namespace, key, value, version, seconds) =>
-  call("PUT", ["kv", namespace, key], {
+const put = (namespace, key, value, version, ttlMs) =>
+  write("PUT", ["kv", namespace, key], {
     body: value,
     headers: { "Content-Type": "application/octet-stream" },
-    query: { cas: version, ttl_ms: seconds ? Math.round(Number(seconds) * 1000) : null },
+    query: { cas: version, ttl_ms: ttlMs || null },
   });
 
-const secondsField = (value = "") => h("input", { type: "number", min: 0, step: "any", placeholder: "never", value });
+const ttlField = (options) => new NumberField("TTL (seconds)", { unit: 1000, ...options });
 
 // -- namespaces --------------------------------------------------------------------------------------------------------
-async function namespacesView({ page, query, signal }) {
+function namespacesView({ page, query, signal }) {
   const columns = [{ title: "Namespace", kind: "wide", of: (name) => h("a", { href: keyUrl(name) }, name), by: (name) => name }];
   const table = new Table(columns, {
     key: (name) => name,
@@ -46,7 +50,7 @@ async function namespacesView({ page, query, signal }) {
   const more = h("p.buttons");
   const after = query.get("after");
   page.append(h("h1", {}, "KV store"), table.element, more, another);
-  await poll(5000, signal, async () => {
+  poll(5000, signal, async () => {
     const listed = await get(["kv"], { query: { limit: PAGE, after }, signal });
     table.update(listed.namespaces);
     show(more, pageLinks(listed.next_after));
@@ -54,7 +58,7 @@ async function namespacesView({ page, query, signal }) {
 }
 
 // -- one namespace -----------------------------------------------------------------------------------------------------
-async function namespaceView({ page, path: [namespace], query, signal }) {
+function namespaceView({ page, path: [namespace], query, signal }) {
   const table = new Table(
     [
       {
@@ -88,10 +92,10 @@ async function namespaceView({ page, path: [namespace], query, signal }) {
     next = listed.next_after_b64 ? { after_b64: listed.next_after_b64 } : { after: listed.next_after };
     // `show` keeps a button whose label is unchanged, so its target is looked up when it is clicked.
     const pageButton = (text, to) =>
-      action(text, () => {
+      viewButton(text, () => {
         after = to();
         setParameters({ ...FIRST_PAGE, ...after });
-        return load();
+        refreshNow();
       });
     show(
       more,
@@ -123,7 +127,7 @@ async function namespaceView({ page, path: [namespace], query, signal }) {
   const changed = () => {
     after = {};
     setParameters({ ...FIRST_PAGE, prefix: search.value, contains: substring.value });
-    load().catch(() => {}); // the next poll reports the error
+    refreshNow();
   };
   search.addEventListener("input", changed);
   substring.addEventListener("input", changed);
@@ -134,7 +138,7 @@ async function namespaceView({ page, path: [namespace], query, signal }) {
     table.element,
     more,
   );
-  await poll(3000, signal, load);
+  poll(3000, signal, load);
 }
 
 /** Return the decoded size, in bytes, of an item's base64 value. */
@@ -146,20 +150,18 @@ function preview(content) {
 }
 
 function newKey(namespace) {
-  const [key, value, seconds] = [
-    h("input", { required: true, autocomplete: "off", spellcheck: "false" }),
-    h("textarea.code", { rows: 4, spellcheck: "false" }),
-    secondsField(),
-  ];
-  const sheet = form(
-    [h("div.fields", {}, field("Key", key), field("TTL (seconds)", seconds)), field("Value", value)],
-    "Create key",
-    async () => {
-      await put(namespace, key.value, value.value, 0, seconds.value);
-      location.hash = keyUrl(namespace, key.value);
-    },
-  );
-  return h("details.sheet", {}, h("summary.button", {}, "New key"), sheet);
+  const key = new TextField("Key", { required: true });
+  const value = new TextAreaField("Value", { rows: 4 });
+  const ttl = ttlField({ placeholder: "never" });
+  const create = form([fieldRow(key, ttl), value.element], "Create key", async () => {
+    await put(namespace, key.value, value.value, 0, ttl.value).catch((error) => {
+      if (error.code === "cas_mismatch") error.message = "this key already exists; open it to change its value";
+      throw error;
+    });
+    notify(`${keyText(key.value)} was created.`);
+    location.hash = keyUrl(namespace, key.value);
+  });
+  return sheet("New key", create);
 }
 
 const breadcrumbs = (...names) =>
@@ -172,56 +174,63 @@ const breadcrumbs = (...names) =>
   );
 
 // -- one key -----------------------------------------------------------------------------------------------------------
-async function keyView({ page, path: [namespace, key], signal }) {
-  const sheet = h("div");
-  page.append(breadcrumbs(namespace), h("h1", {}, keyText(key)), sheet);
-  const load = async () => {
-    // A key sorts first among the keys that it prefixes, so one listing returns its value, version and expiry atomically.
-    const {
-      items: [found],
-      log_time_ms: now,
-    } = await get(["kv", namespace], { query: { prefix: key, limit: 1, values: 1 }, signal });
-    if (found?.key === key)
-      sheet.replaceChildren(...editor(namespace, key, found, found.expires_at_ms ? found.expires_at_ms - now : 0, load));
-    else sheet.replaceChildren(h("p.quiet", {}, "This key does not exist. It may have expired or been deleted."));
-  };
-  await load();
+/** Return a key's `content`, its `value` as text or null, its `version`, and `remainingMs`, which is 0 without a TTL. */
+async function readEntry(namespace, key, signal) {
+  // A key sorts first among the keys that it prefixes, so one listing returns its value, version and expiry atomically.
+  const { items, log_time_ms: now } = await get(["kv", namespace], { query: { prefix: key, limit: 1, values: 1 }, signal });
+  if (items[0]?.key !== key) {
+    throw new ApiError(404, { message: "this key does not exist; it may have expired or been deleted", outcome: "not_applied" });
+  }
+  const [{ value, cas: version, expires_at_ms: expiry }] = items;
+  const content = fromBase64(value);
+  return { content, value: exactTextOf(content), version, remainingMs: expiry ? Math.max(1, expiry - now) : 0 };
 }
 
-function editor(namespace, key, { value, cas: version }, remainingMs, load) {
-  const content = fromBase64(value);
-  const text = exactTextOf(content);
-  const outcome = h("div.outcome");
-  const remove = action(
-    "Delete key",
-    async () => {
-      const condition = `The key and its value (${bytes(content.length)}) are deleted only if it is still at version ${version}.`;
-      if (!(await askToConfirm(`Delete ${keyText(key)}?`, condition, "Delete key"))) return;
-      await call("DELETE", ["kv", namespace, key], { query: { cas: version } });
-      notify(`${keyText(key)} was deleted.`);
-      location.hash = keyUrl(namespace);
+function keyView({ page, path: [namespace, key], signal }) {
+  const [about, binary, outcome] = [h("div"), h("div"), h("div.outcome")];
+  const read = () => readEntry(namespace, key, signal);
+  const editor = keyEditor(namespace, key, read);
+  let shown = null;
+  const remove = async () => {
+    const { content, version } = shown;
+    const condition = `The key and its value (${bytes(content.length)}) are deleted only if it is still at version ${version}.`;
+    if (!(await askToConfirm(`Delete ${keyText(key)}?`, condition, "Delete key"))) return;
+    await write("DELETE", ["kv", namespace, key], { query: { cas: version } });
+    notify(`${keyText(key)} was deleted.`);
+    location.hash = keyUrl(namespace);
+  };
+  const button = action("Delete key", remove, { kind: "danger", where: outcome });
+  const deletion = h("section.danger", {}, h("h2", {}, "Delete"), button, outcome);
+  const content = h("div", { hidden: true }, about, binary, editor.element, deletion);
+  page.append(breadcrumbs(namespace), h("h1", {}, keyText(key)), content);
+  poll(3000, signal, async () => {
+    shown = await read();
+    show(
+      about,
+      properties([
+        ["Version", count(shown.version)],
+        ["Size", bytes(shown.content.length)],
+        ["Expires", shown.remainingMs ? `in ${duration(shown.remainingMs)}` : "never"],
+      ]),
+    );
+    show(binary, shown.value === null && valueView(null, shown.content));
+    editor.refresh(shown);
+    editor.element.hidden = shown.value === null && !editor.isEdited;
+    content.hidden = false;
+  });
+}
+
+function keyEditor(namespace, key, read) {
+  const value = new TextAreaField("Value", { rows: 12 });
+  const ttl = ttlField({ placeholder: "unchanged", hint: "Counts from now; 0 for never" });
+  return new EditForm([value.element, fieldRow(ttl)], "Save", {
+    fields: { value, ttl },
+    read,
+    save: async (changes, current) => {
+      const text = changes.value ?? current.value;
+      if (text === null) throw new InputError("the value is now binary, which this form cannot save");
+      await put(namespace, key, text, current.version, changes.ttl ?? current.remainingMs);
+      return `${keyText(key)} was saved.`;
     },
-    { kind: "danger", where: outcome },
-  );
-  const about = properties([
-    ["Version", count(version)],
-    ["Size", bytes(content.length)],
-    ["Expires", remainingMs ? `in ${duration(remainingMs)}` : "never"],
-  ]);
-  const others = [action("Reload", load, { where: outcome }), remove];
-  if (text === null) return [about, valueView(null, content), h("div.buttons", {}, others), outcome];
-  const textarea = h("textarea.code", { rows: Math.min(24, Math.max(4, text.split("\n").length + 1)), spellcheck: "false" });
-  textarea.value = text;
-  const seconds = secondsField(remainingMs ? Math.round(remainingMs / 1000) : "");
-  const change = form(
-    [field("Value", textarea), h("div.fields", {}, field("TTL (seconds)", seconds))],
-    "Save",
-    async () => {
-      await put(namespace, key, edited(text, textarea.value), version, seconds.value);
-      notify(`${keyText(key)} was saved.`);
-      await load();
-    },
-  );
-  change.querySelector(".buttons").append(...others);
-  return [about, change, outcome, h("p.quiet", {}, "Save and Delete fail if the key has changed since you loaded it.")];
+  });
 }

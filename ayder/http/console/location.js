@@ -26,6 +26,7 @@ export const topicUrl = (topic, tab = "") => `#/topics/${encodeURIComponent(topi
 export const topicLink = (topic) => h("a", { href: topicUrl(topic) }, topic);
 export const recordUrl = (topic, { partition, offset }) =>
   `${topicUrl(topic)}?partition=${partition}&from=offset&offset=${offset}`;
+export const groupUrl = (group) => `#/groups/${encodeURIComponent(group)}`;
 export const queueUrl = ({ topic, group }) => `#/queues/${encodeURIComponent(topic)}/${encodeURIComponent(group)}`;
 export const jobUrl = (queue, { partition, offset }) => `${queueUrl(queue)}/${partition}/${offset}`;
 export const applicationUrl = (application) => `#/tasks/${encodeURIComponent(application)}`;

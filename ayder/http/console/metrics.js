@@ -1,6 +1,7 @@
 // Polls the node's metrics every two seconds while the tab is visible, and derives rates, chart history and node states.
 
-import { fetchHistory, fetchStatus, get, poll } from "./api.js";
+import { fetchHistory, fetchStatus, get } from "./api.js";
+import { repeat } from "./polling.js";
 
 const INTERVAL_MS = 2000;
 const HISTORY_MS = 60 * 60_000;
@@ -129,36 +130,37 @@ const milliseconds = (seconds) => (seconds === null ? null : seconds * 1000);
  * Polls the node while the tab is visible.
  *
  * `reading` is the latest reading, or null before the first. `lost` is the error from the last attempt, or null. `history` holds
- * the last hour's chart points, and `nodes` holds the state of each cluster member.
+ * the last hour's chart points, and `nodes` holds the state of each cluster member. `isAdmin` says whether the token
+ * has the scope `admin`, and is null until that is known.
  */
 export class Monitor extends EventTarget {
   reading = null;
   lost = null;
   history = [];
   nodes = [];
+  isAdmin = null;
   #members = null;
-  #hasAdminScope = true;
+  #urls = new Map(); // they outlast a failure, when the links to other nodes are needed most
   #historyLoadedAt = 0;
 
   /** Poll until the signal aborts, dispatching a `reading` event after each attempt. */
   async run(signal) {
-    await Promise.all([this.#read(signal), this.#watchNodes(signal)]);
+    const steps = [() => this.#read(signal), () => this.#readNodes(signal)];
+    await Promise.all(steps.map((step) => repeat(INTERVAL_MS, signal, step, { isRegular: true })));
   }
 
   async #read(signal) {
-    await poll(INTERVAL_MS, signal, async () => {
-      try {
-        const before = this.reading;
-        this.reading = new Reading(await fetchStatus(signal), before);
-        this.lost = null;
-        await this.#extendHistory(before, signal);
-        while (this.history[0]?.time < this.reading.time - HISTORY_MS) this.history.shift();
-      } catch (error) {
-        signal.throwIfAborted();
-        this.lost = error;
-      }
-      this.#publish();
-    });
+    const before = this.reading;
+    try {
+      this.reading = new Reading(await fetchStatus(signal), before);
+      this.lost = null;
+      await this.#extendHistory(before, signal);
+      while (this.history[0]?.time < this.reading.time - HISTORY_MS) this.history.shift();
+    } catch (error) {
+      if (signal.aborted) return;
+      if (this.reading === before) this.lost = error; // without the history, the charts only have a gap
+    }
+    this.#publish();
   }
 
   /** Call `listener` now, if there is a reading, and after every later one until the signal aborts. */
@@ -179,35 +181,49 @@ export class Monitor extends EventTarget {
     }
   }
 
-  /** Poll the leader for the members' states. If it cannot provide them, `#publish` falls back to this node's metrics. */
-  async #watchNodes(signal) {
-    await poll(INTERVAL_MS, signal, async () => {
-      try {
-        const deadline = AbortSignal.any([signal, AbortSignal.timeout(TIMEOUT_MS)]);
-        if (this.#hasAdminScope) this.#members = (await get(["ha", "nodes"], { signal: deadline, optional: true })).nodes;
-      } catch (error) {
-        signal.throwIfAborted();
-        if (error.status === 401 || error.status === 403) this.#hasAdminScope = false;
-        if (error.status !== 0) this.#members = null; // if this node is down, keep the links to the other nodes
-      }
-      if (this.reading) this.#publish();
-    });
+  /** Ask the leader for the members' states. If it cannot provide them, `#publish` falls back to this node's metrics. */
+  async #readNodes(signal) {
+    try {
+      this.#members = (await get(["ha", "nodes"], { signal, timeout: TIMEOUT_MS, optional: true })).nodes;
+      this.isAdmin = true;
+    } catch (error) {
+      if (signal.aborted) return false;
+      if (error.status === 401 || error.status === 403) this.isAdmin = false;
+      this.#members = null;
+    }
+    if (this.reading) this.#publish();
+    return this.isAdmin !== false;
   }
 
   #publish() {
-    this.nodes = this.#members?.filter(({ role }) => role !== "none") ?? membersFromMetrics(this.reading);
+    const listed = this.#members?.filter(({ role }) => role !== "none");
+    for (const { node_id: id, http_url: url } of listed ?? []) this.#urls.set(id, url);
+    const fromLeader = this.reading?.ready.leader === null ? null : listed;
+    const nodes = fromLeader ?? membersFromMetrics(this.reading);
+    this.nodes = nodes.map((node) => ({
+      ...node,
+      http_url: this.#urls.get(node.node_id),
+      ...(this.lost && { state: node.node_id === this.reading.node ? "unreachable" : "unknown", role: null, lag_entries: null }),
+    }));
     this.dispatchEvent(new Event("reading"));
   }
 }
 
+/** Without a leader, no node is ready. */
+function peerState(reading, isConnected) {
+  if (!isConnected) return "unreachable";
+  return reading.ready.leader === null ? "not ready" : "ready";
+}
+
 function membersFromMetrics(reading) {
   if (!reading) return [];
-  const { role, leader } = reading.ready;
-  const mine = { node_id: reading.node, role: role === "leader" ? role : "voter", state: "ready", lag_entries: null };
+  const { role, leader, ready } = reading.ready;
+  const state = { true: "ready", false: "not ready" }[ready] ?? "unknown";
+  const mine = { node_id: reading.node, role: ["leader", "learner"].includes(role) ? role : "voter", state, lag_entries: null };
   const others = (reading.families.get("ayder_raft_peer_connected") ?? []).map(({ labels: { peer }, value }) => ({
     node_id: peer,
     role: peer === leader ? "leader" : "voter",
-    state: value ? "ready" : "unreachable",
+    state: peerState(reading, value),
     lag_entries: reading.value("ayder_raft_peer_lag_entries", { peer }),
   }));
   return [mine, ...others].sort((a, b) => a.node_id.localeCompare(b.node_id));

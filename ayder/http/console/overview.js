@@ -1,20 +1,22 @@
 // Overview page: cluster health, node states, the last hour's traffic and totals.
 
-import { get, poll } from "./api.js";
 import { Chart } from "./chart.js";
 import { followerNote } from "./cluster.js";
-import { bytes, count, dateTime, duration, h, plural, short, show, sum } from "./dom.js";
+import { bytes, count, dateTime, duration, h, plural, short, show } from "./dom.js";
+import { dropdown } from "./fields.js";
 import { health, levelOf } from "./health.js";
 import { setParameters } from "./location.js";
-import { dropdown, problemCount, properties } from "./parts.js";
+import { properties } from "./parts.js";
+import { poll } from "./polling.js";
+import { fetchLists, totalsParts } from "./totals.js";
 
 const SPANS = [
   [5, "last 5 minutes"],
   [15, "last 15 minutes"],
   [60, "last hour"],
 ];
-const MAX_QUEUES = 1000;
-const TOKEN_NEEDED = "The totals and this node's details need a token. To enter one, sign out.";
+const TOKEN_NEEDED = "This node's details need a token. To enter one, sign out.";
+const WHOLE_NODE = "The charts and details below cover the whole node, including any topics that this token may not see.";
 
 /** Return a chart's lines, given the field of the chart points that each named line shows. */
 const traffic = (figures) => Object.entries(figures).map(([name, figure]) => ({ name, of: (point) => point[figure] }));
@@ -29,11 +31,12 @@ const CHARTS = [
   ["Log size on disk", bytes, traffic({ size: "log_bytes" })],
 ];
 
-export async function overview({ page, query, signal, monitor }) {
+export function overviewView({ page, query, signal, monitor }) {
   const charts = CHARTS.map(([title, format, lines]) => new Chart(title, lines, format));
   const span = dropdown(SPANS, query.get("minutes") ?? 60, { "aria-label": "Time range" });
   const [banner, nodes, totals, details] = [h("div", { role: "status" }), h("div.nodes"), h("section"), h("section")];
-  let queues = null;
+  const scopeNote = h("p.quiet");
+  let lists = {};
   const draw = () => {
     for (const chart of charts) chart.update(monitor.history, Number(span.value) * 60_000);
   };
@@ -47,6 +50,7 @@ export async function overview({ page, query, signal, monitor }) {
     nodes,
     totals,
     h("div.title", {}, h("h2", {}, "Traffic on this node"), span),
+    scopeNote,
     followerNote(monitor, signal, "the cluster's traffic and all consumer groups"),
     h(
       "div.charts",
@@ -62,16 +66,18 @@ export async function overview({ page, query, signal, monitor }) {
         nodes,
         monitor.nodes.map((item) => card(item, monitor)),
       );
-      const { needsToken } = monitor.reading;
-      show(totals, needsToken ? h("p.quiet", {}, TOKEN_NEEDED) : clusterTotals(monitor.reading, queues));
-      show(details, needsToken ? null : nodeDetails(monitor.reading));
+      show(totals, totalsParts(lists, monitor));
+      show(scopeNote, monitor.isAdmin === false && WHOLE_NODE);
+      show(details, monitor.reading.needsToken ? h("p.quiet", {}, TOKEN_NEEDED) : nodeDetails(monitor.reading));
     }
     draw();
   };
   monitor.follow(signal, update);
-  await poll(5000, signal, async () => {
-    // The rest of the page must work without a leader, and with a token that may not list queues.
-    queues = await get(["broker", "queues"], { query: { limit: MAX_QUEUES }, signal }).catch(() => null);
+  // The health comes from the monitor, so it stays current without a leader, when these requests fail.
+  totals.classList.add("polled");
+  page.classList.add("monitored");
+  poll(5000, signal, async () => {
+    lists = await fetchLists(monitor, signal);
     update();
   });
 }
@@ -96,46 +102,17 @@ function healthBanner({ level, title, problems }) {
 
 const problemDetail = ({ detail, href }) => [detail ? ` ${detail}` : "", href ? [" ", h("a", { href }, "Details")] : null];
 
-function card(item, { reading, lost }) {
+function card(item, { reading }) {
   const here = item.node_id === reading.node;
-  const state = here && lost ? { state: "unreachable" } : item;
   const name = here || !item.http_url ? item.node_id : h("a", { href: `${item.http_url}/console/` }, item.node_id);
   const lag = item.lag_entries ? ` · ${plural(item.lag_entries, "entry", "entries")} behind` : "";
   return h(
-    `div.node.${levelOf(state)}`,
+    `div.node.${levelOf(item)}`,
     {},
     h("strong", {}, name),
-    h("span.badge", { class: item.role === "leader" && "good" }, item.role),
-    h("small", {}, `${state.state}${lag}${here ? " · this node" : ""}`),
+    item.role && h("span.badge", { class: item.role === "leader" && "good" }, item.role),
+    h("small", {}, `${item.state}${lag}${here ? " · this node" : ""}`),
   );
-}
-
-function queueTotals({ queues, next_after: more }) {
-  const jobs = sum(queues, (queue) => queue.ready + queue.in_flight + queue.delayed);
-  const isCounting = queues.some((queue) => queue.dead_letters === null);
-  const linked = (content) => h("a", { href: "#/queues" }, content);
-  return [
-    ["Queues", more && "at least ", linked(count(queues.length)), ` with ${plural(jobs, "unfinished job")}`],
-    ["Dead letters", (more || isCounting) && "at least ", linked(problemCount(sum(queues, (queue) => queue.dead_letters ?? 0)))],
-  ];
-}
-
-function clusterTotals(reading, queues) {
-  const failed = reading.value("ayder_streams_failed");
-  const linked = (view, name) => h("a", { href: `#/${view}` }, count(reading.value(name)));
-  // A redrive group only tracks dead letters, and has no consumer that could catch up.
-  const lags = reading.series("ayder_group_lag_records").filter(({ labels }) => !labels.group.endsWith(".redrive"));
-  return [
-    h("h2", {}, "Totals"),
-    properties([
-      ["Topics", linked("topics", "ayder_topics"), ` with ${plural(reading.value("ayder_partitions"), "partition")}`],
-      ["Consumer groups", linked("groups", "ayder_known_groups"), ` · lag ${count(sum(lags, ({ value }) => value))}`],
-      ...(queues ? queueTotals(queues) : []),
-      ["KV keys", linked("keys", "ayder_kv_user_keys"), ` · ${bytes(reading.value("ayder_kv_user_bytes"))}`],
-      ["Continuous queries", linked("streams", "ayder_streams"), failed ? ` · ${count(failed)} failed` : ""],
-      ["Schemas", linked("schemas", "ayder_schemas")],
-    ]),
-  ];
 }
 
 function nodeDetails(reading) {

@@ -1,6 +1,6 @@
-// Components shared by the views: tables, forms, dialogs and notifications.
+// Components shared by the views: tables, lists of properties and notices.
 
-import { ApiError, asCurl } from "./api.js";
+import { ApiError, asCurl, InputError } from "./api.js";
 import { count, h, show } from "./dom.js";
 import { fragment, setParameters, withParameters } from "./location.js";
 
@@ -115,117 +115,28 @@ export const problemCount = (number) => (number ? h("span.badge.bad", {}, count(
 const sentence = (text) =>
   `${text.replace(/^[a-z]+ /, (word) => word[0].toUpperCase() + word.slice(1))}${text.endsWith(".") ? "" : "."}`;
 
+function errorTitle(error, title) {
+  if (error instanceof InputError) return "Nothing was sent";
+  if (!(error instanceof ApiError)) return "Console error";
+  return error.status === 403 ? "Permission denied" : title;
+}
+
 /** Create a notice for an error. A 403 is styled as a restriction, because the rest of the console still works. */
-export function errorNotice(error, title = "Request failed") {
-  const forbidden = error.status === 403;
+export function errorNotice(error, title = "Request failed", advice = null) {
   const isApiError = error instanceof ApiError;
   return h(
-    `div.notice.${forbidden ? "forbidden" : "failed"}`,
+    `div.notice.${error.status === 403 ? "forbidden" : "failed"}`,
     { role: "status" },
-    h("strong", {}, forbidden ? "Permission denied" : isApiError ? title : "Console error"),
-    h("p", {}, sentence(error.message)),
+    h("strong", {}, errorTitle(error, title)),
+    h("p", {}, sentence(error.message), advice && ` ${advice}`),
     isApiError && error.outcome === "unknown" ? h("p", {}, "The operation may have been applied. Check before you retry.") : null,
     isApiError && error.code ? h("code", {}, error.code) : null,
   );
 }
 
+/** Create a button that only changes what is shown, such as the page of a list. */
+export const viewButton = (text, run) => h("button", { type: "button", onclick: run }, text);
+
 /** Create a collapsible section with the curl command for a request. */
 export const curlDetails = (...call) =>
   h("details", {}, h("summary", {}, "Show curl command"), h("pre.value", { tabindex: 0 }, asCurl(...call)));
-
-/** Create a labelled input from the `control` element, with an optional hint below it. */
-export const field = (label, control, hint) =>
-  h("label.field", {}, h("span", {}, label), control, hint ? h("small", {}, hint) : null);
-
-export const dropdown = (options, chosen, attributes = {}) =>
-  h(
-    "select",
-    attributes,
-    options.map(([value, text]) => h("option", { value, selected: String(value) === String(chosen) }, text)),
-  );
-
-/** Create a button that is disabled while `run` is in progress. Errors appear in `where`, or else as a notification. */
-export function action(text, run, { kind = "", where = null } = {}) {
-  const button = h("button", { type: "button", class: kind }, text);
-  button.addEventListener("click", () => attempt(button, run, where));
-  return button;
-}
-
-/** Create a form that submits on Enter, or Ctrl+Enter in a text area. `send` receives the form and its result area. */
-export function form(parts, submit, send) {
-  const outcome = h("div.outcome", { "aria-live": "polite" });
-  const button = h("button.primary", { type: "submit" }, submit);
-  const element = h("form", {}, parts, h("div.buttons", {}, button), outcome);
-  element.addEventListener("submit", (event) => {
-    event.preventDefault();
-    attempt(button, () => send(element, outcome), outcome);
-  });
-  element.addEventListener("keydown", (event) => {
-    if (event.key === "Enter" && (event.ctrlKey || event.metaKey)) element.requestSubmit();
-  });
-  return element;
-}
-
-async function attempt(button, run, where) {
-  if (button.disabled) return;
-  button.disabled = true;
-  where?.replaceChildren();
-  try {
-    await run();
-  } catch (error) {
-    if (error.name === "AbortError") return;
-    if (where) where.replaceChildren(errorNotice(error));
-    else notify(error.message, "failed");
-  } finally {
-    button.disabled = false;
-  }
-}
-
-/** Cancel all open dialogs, as Escape would, when the user leaves the view that opened them. */
-export function closeDialogs() {
-  for (const dialog of document.querySelectorAll("dialog[open]")) dialog.close("no");
-}
-
-const messages = h("div.messages", { role: "status", "aria-live": "polite" });
-
-/** Show a notification that disappears automatically. */
-export function notify(text, kind = "done") {
-  if (!messages.isConnected) document.body.append(messages);
-  const message = h(`div.message.${kind}`, {}, text);
-  messages.append(message);
-  setTimeout(() => message.remove(), kind === "failed" ? 20_000 : 8000);
-}
-
-/**
- * Ask the user to confirm a destructive action, and resolve to whether they did. If `name` is given, they must type it first.
- * `details` is an element to show below the consequence.
- */
-export function askToConfirm(question, consequence, verb, { name = null, details = null, decline = "Cancel" } = {}) {
-  return new Promise((resolve) => {
-    const typed =
-      name === null ? null : h("input", { autocomplete: "off", spellcheck: "false", "aria-label": `Type ${name} to confirm` });
-    const yes = h("button.danger", { value: "yes", disabled: name !== null }, verb);
-    typed?.addEventListener("input", () => {
-      yes.disabled = typed.value !== name;
-    });
-    const dialog = h(
-      "dialog",
-      { "aria-label": question },
-      h(
-        "form",
-        { method: "dialog" },
-        h("h2", {}, question),
-        h("p", {}, consequence),
-        details,
-        typed && h("label.field", {}, h("span", {}, "Type ", h("code", {}, name), " to confirm"), typed),
-        h("div.buttons", {}, yes, h("button", { value: "no", formnovalidate: true, autofocus: name === null }, decline)),
-      ),
-    );
-    dialog.addEventListener("close", () => {
-      dialog.remove();
-      resolve(dialog.returnValue === "yes" && !yes.disabled);
-    });
-    document.body.append(dialog);
-    dialog.showModal();
-  });
-}

@@ -1,9 +1,13 @@
 // Form for a query or a join, run once or created as a continuous query.
 
-import { ApiError, call, get } from "./api.js";
-import { count, h, plural } from "./dom.js";
+import { form, sheet } from "./actions.js";
+import { dryRun, get, InputError, post, SCAN_TIMEOUT_MS } from "./api.js";
+import { clock, count, dateTime, h, plural } from "./dom.js";
+import { field, fieldRow, filledValues, NumberField, SwitchField, TextField } from "./fields.js";
 import { setParameters } from "./location.js";
-import { curlDetails, field, form, notify, Table } from "./parts.js";
+import { resultNotice } from "./notifications.js";
+import { curlDetails, Table } from "./parts.js";
+import { startQuery } from "./streams.js";
 import { Digits, parseExact, valueView } from "./values.js";
 
 const STORAGE_KEY = "ayder.query";
@@ -23,14 +27,16 @@ export async function queryView({ page, query, signal }) {
     setParameters({ q: text.value, topic: null });
     const started = performance.now();
     const body = isJson(text.value) ? text.value : JSON.stringify({ query: text.value });
-    const request = ["POST", ["broker", "left" in parsed(body) ? "join" : "query"], { body, signal, exact: true }];
-    const response = await call(...request);
-    result.replaceChildren(...resultView(response, performance.now() - started), curlDetails(...request));
+    const path = ["broker", "left" in parsed(body) ? "join" : "query"];
+    const response = await post(path, { body, signal, exact: true, showsWarnings: true, timeout: SCAN_TIMEOUT_MS });
+    result.replaceChildren(...resultParts(response, performance.now() - started), curlDetails("POST", path, { body }));
   });
   page.append(h("h1", {}, "Query"), queryForm, result, continuous(text, result));
   const topic = query.get("topic");
   const remembered = topic ? null : sessionStorage.getItem(STORAGE_KEY);
-  text.value = query.get("q") ?? remembered ?? example(topic ?? (await anyTopic(signal)));
+  const initial = query.get("q") ?? remembered ?? example(topic ?? (await anyTopic(signal)));
+  if (text.value) return; // the user has begun to type
+  text.value = initial;
   text.focus();
   if (query.get("q")) queryForm.requestSubmit();
 }
@@ -50,8 +56,7 @@ function parsed(text) {
   try {
     return Object(parseExact(text));
   } catch (error) {
-    const message = `the query is not JSON: ${error.message}`;
-    throw new ApiError(400, { message, error: "invalid_json", outcome: "not_applied" });
+    throw new InputError(`the query is not JSON: ${error.message}`);
   }
 }
 
@@ -59,19 +64,18 @@ function parsed(text) {
 async function definition(text) {
   if (isJson(text)) return parsed(text);
   const options = { body: { query: text }, query: { dry_run: 1 }, exact: true };
-  const { request, limit, warnings, undecided_words: [word] = [] } = await call("POST", ["broker", "query"], options);
-  const refuse = (message) => new ApiError(400, { message, error: "invalid_request", outcome: "not_applied" });
+  const { request, limit, undecided_words: [word] = [] } = await post(["broker", "query"], options);
+  const refuse = (message) => new InputError(message);
   if (word) throw refuse(`no record shows what ${word} means; write '${word}' for the text, or \`${word}\` for the field`);
   if (limit !== null) throw refuse("a continuous query never ends, so it cannot use limit");
   if (request.left && request.window.size_ms === ANY_TIME_MS) throw refuse("a continuous join needs a clause such as within 1h");
   if (request.aggregate?.order_by?.every(({ column }) => column === "window")) delete request.aggregate.order_by;
-  for (const warning of warnings) notify(warning);
   return request;
 }
 
 const notice = (kind, role, title, text) => h(`div.notice.${kind}`, { role }, h("strong", {}, title), h("p", {}, text));
 
-function resultView(response, milliseconds) {
+function resultParts(response, milliseconds) {
   const { rows = [], aggregates = [], stats = {}, warnings = [], truncated, stopped_by: bound } = response;
   const incomplete =
     response.incomplete ?? `the result is incomplete: the query reached its ${bound}; raise that limit, or use \`ayder sql\``;
@@ -82,7 +86,7 @@ function resultView(response, milliseconds) {
     h("h2", {}, "Result"),
     truncated || response.incomplete ? notice("failed", "alert", "Incomplete result", incomplete) : null,
     ...warnings.map((warning) => notice("forbidden", "status", "Warning", warning)),
-    h("p.quiet", {}, summary, "."),
+    h("p.quiet", {}, `${summary}, at ${clock(Date.now())}.`),
     isLarge ? notice("forbidden", "status", `First ${count(MAX_SHOWN_ROWS)} rows only`, "`ayder query` prints all.") : null,
     aggregates.length ? rowTable(aggregates.slice(0, MAX_SHOWN_ROWS).map(flat)) : null,
     rows.length ? rowTable(rows.slice(0, MAX_SHOWN_ROWS)) : null,
@@ -98,15 +102,26 @@ function flat(row) {
   return isPlain ? { ...group, ...measures } : row;
 }
 
+const isWindow = (value) =>
+  Number.isInteger(value?.start_ms) && Number.isInteger(value.end_ms) && Object.keys(value).length === 2;
+
+function windowText({ start_ms: start, end_ms: end }) {
+  const exact = start % 1000 !== 0 || end % 1000 !== 0;
+  return h("time", { title: `${start} to ${end}` }, `${dateTime(start, { exact })} to ${dateTime(end, { exact })}`);
+}
+
 /** Create a table with one column per field, in order of first appearance. */
 function rowTable(rows) {
   const names = [...new Set(rows.flatMap((row) => Object.keys(row)))];
   const isNumeric = (value) => typeof value === "number" || value instanceof Digits;
-  const cell = (value = "") =>
-    typeof value === "string" || isNumeric(value) ? String(value) : h("code", {}, JSON.stringify(value));
+  const cell = (value = "") => {
+    if (isWindow(value)) return windowText(value);
+    return typeof value === "string" || isNumeric(value) ? String(value) : h("code", {}, JSON.stringify(value));
+  };
   const isNumber = (name) => rows.every((row) => row[name] === undefined || isNumeric(row[name]));
   const plain = (value) => {
     if (isNumeric(value)) return Number(value);
+    if (isWindow(value)) return value.start_ms;
     return typeof value === "object" ? JSON.stringify(value) : value;
   };
   const long = (name) => rows.some((row) => JSON.stringify(row[name])?.length > LONG);
@@ -123,41 +138,28 @@ function rowTable(rows) {
 
 /** Create the form that starts the query as a continuous query, writing to a topic or a KV namespace. */
 function continuous(text, result) {
-  const name = h("input", { required: true, autocomplete: "off", spellcheck: "false" });
-  const topic = h("input", { autocomplete: "off", spellcheck: "false" });
-  const keys = h("input", { autocomplete: "off", spellcheck: "false" });
-  const late = h("input", { autocomplete: "off", spellcheck: "false" });
-  const maxAhead = h("input", { type: "number", min: 0, step: 1 });
-  const futureTimes = h("input", { type: "checkbox" });
-  const dry = h("input", { type: "checkbox", checked: true });
-  const parts = h(
-    "div.fields",
-    {},
-    field("Name", name),
-    field("Output topic", topic),
-    field("Output KV namespace", keys),
-    field("Topic for late records", late, "Only with windows or a join"),
-    field("Maximum time ahead (ms)", maxAhead, "A time further ahead is ignored. Default: one day"),
-    h("label.switch", {}, futureTimes, "Let future times close windows"),
-    h("label.switch", {}, dry, "Dry run (preview the output only)"),
-  );
-  const sheet = form([parts], "Create", async () => {
+  const name = new TextField("Name", { required: true });
+  const outputs = {
+    topic: new TextField("Output topic"),
+    kv: new TextField("Output KV namespace"),
+    late: new TextField("Topic for late records", { hint: "Only with windows or a join" }),
+  };
+  const maxAhead = new NumberField("Maximum time ahead (ms)", { hint: "A time further ahead closes no window. Default: a day" });
+  const futureTimes = new SwitchField("Let future times close windows");
+  const dry = new SwitchField("Dry run (preview the output only)", { checked: true });
+  const create = form(fieldRow(name, Object.values(outputs), maxAhead, futureTimes, dry), "Create", async () => {
     result.replaceChildren();
-    const into = { ...(topic.value && { topic: topic.value }), ...(keys.value && { kv: keys.value }) };
-    const body = { ...(await definition(text.value)), ...(Object.keys(into).length > 0 && { into }) };
-    if (late.value) body.into = { ...body.into, late: late.value };
-    if (maxAhead.value) body.max_ahead_ms = Number(maxAhead.value);
-    if (futureTimes.checked) body.future_times = true;
-    const options = { body, query: { dry_run: dry.checked ? 1 : null }, exact: true };
-    const response = await call("PUT", ["streams", name.value], options);
-    if (dry.checked) {
-      const warnings = (response.warnings ?? []).map((warning) => notice("forbidden", "status", "Warning", warning));
-      result.replaceChildren(h("h2", {}, "Dry run output"), ...warnings, valueView(JSON.stringify(response)));
-    } else {
-      for (const warning of response.warnings ?? []) notify(warning);
-      notify(response.created ? `${name.value} was started.` : `${name.value} already exists.`);
-      location.hash = `#/streams/${encodeURIComponent(name.value)}`;
-    }
+    const body = await definition(text.value);
+    const into = filledValues(outputs);
+    if (Object.keys(into).length) body.into = { ...body.into, ...into };
+    if (maxAhead.value !== null) body.max_ahead_ms = maxAhead.value;
+    if (futureTimes.value) body.future_times = true;
+    if (!dry.value) return startQuery(name.value, body);
+
+    const response = await dryRun(["streams", name.value], { body, exact: true, timeout: SCAN_TIMEOUT_MS });
+    const note = resultNotice("Nothing was created. Turn off Dry run to start the query.");
+    result.replaceChildren(h("h2", {}, "Dry run output"), note, valueView(JSON.stringify(response)));
+    result.scrollIntoView({ block: "nearest" });
   });
-  return h("details.sheet", {}, h("summary.button", {}, "Run continuously"), sheet);
+  return sheet("Run continuously", create);
 }

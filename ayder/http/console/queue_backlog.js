@@ -1,6 +1,6 @@
 // The partitions of a queue that have the most unfinished jobs. In a fair queue, these belong to the busy tenants.
 
-import { get, nullIfMissing } from "./api.js";
+import { get, nullIfForbidden, nullIfMissing } from "./api.js";
 import { count, h, plural, show, sum } from "./dom.js";
 import { jobUrl } from "./location.js";
 import { Table } from "./parts.js";
@@ -44,11 +44,6 @@ async function countUncommitted({ path, signal }, topic) {
   if (!page || page.next_cursor) return null;
   const jobs = Map.groupBy(page.jobs, (job) => job.partition);
   return topic.partitions.map((item) => ({ ...item, lag: jobs.get(item.partition)?.length ?? 0 }));
-}
-
-function nullIfForbidden(error) {
-  if (error.status !== 403) throw error;
-  return null;
 }
 
 function backlogParts(queue, topic, partitions) {

@@ -1,29 +1,21 @@
 // Queue views: the list of queues, and one queue with its jobs, dead letters, workers and settings.
 
-import { call, get, poll } from "./api.js";
+import { action, askToConfirm } from "./actions.js";
+import { get, nullIfMissing, write } from "./api.js";
 import { Chart } from "./chart.js";
 import { deadLetters } from "./dead_letters.js";
 import { deleteProgress } from "./deletion.js";
 import { count, duration, h, lagText, plural, short, show } from "./dom.js";
+import { groupProblems, memberList } from "./groups.js";
 import { jobView } from "./job.js";
 import { runningTime, STATES, stateTabs, taskFilter, unfinishedJobs } from "./jobs.js";
-import { queueBreadcrumbs, queueUrl, topicLink } from "./location.js";
-import {
-  action,
-  askToConfirm,
-  dropdown,
-  field,
-  filterField,
-  form,
-  notify,
-  pageLinks,
-  problemCount,
-  properties,
-  Table,
-} from "./parts.js";
+import { groupUrl, queueBreadcrumbs, queueUrl, topicLink } from "./location.js";
+import { notify } from "./notifications.js";
+import { filterField, pageLinks, problemCount, properties, Table } from "./parts.js";
+import { poll } from "./polling.js";
 import { backlogSection, unfinishedCount } from "./queue_backlog.js";
-import { filterForm, filterProperties, limitProperties, limitsForm } from "./queue_limits.js";
-import { attemptsText, queueTitle, taskQueue, recognise } from "./task_store.js";
+import { isForConsumers, queueSettings } from "./queue_settings.js";
+import { attemptsText, queueTitle, recognise, taskQueue } from "./task_store.js";
 
 const PAGE = 200;
 const SHOWN_PROBLEMS = 20;
@@ -47,7 +39,7 @@ const retainingBadge = (item) => (isRetaining(item) ? [" ", h("span.badge", {}, 
 const retainingNote = (subject) =>
   h("p.quiet", {}, `${subject} an unfinished job that is older than the topic's retention, so keep_unfinished delays deletion.`);
 
-async function listView({ page, query, signal }) {
+function listView({ page, query, signal }) {
   const stateColumn = ([state, title]) => ({
     title,
     kind: "number",
@@ -74,7 +66,7 @@ async function listView({ page, query, signal }) {
   const [problems, more, note] = [h("div"), h("p.buttons"), h("div")];
   const title = h("div.title", {}, h("h1", {}, "Queues"), h("div.tools", {}, filter.element));
   page.append(title, problems, table.element, more, note);
-  await poll(3000, signal, async () => {
+  poll(3000, signal, async () => {
     const response = await get(["broker", "queues"], { query: { limit: PAGE, after: query.get("after"), states: 1 }, signal });
     const recogniseAll = (queues) => Promise.all(queues.map((item) => recognise(item, signal)));
     listed = await recogniseAll(response.queues);
@@ -108,16 +100,34 @@ async function queueView({ page, path: [topic, group], query, signal }) {
   const path = ["broker", "queue", topic, group];
   const describe = async () => recognise(await get(path, { query: { limit: 1, states: 1, history: 1 }, signal }), signal);
   const [head, pausing, tab, outcome] = [h("div"), h("div.buttons"), h("section"), h("div.outcome")];
-  const workers = workerList();
-  const chart = attemptChart();
-  let [info, jobs, letters] = [null, null, null];
-  const reload = async () => {
+  const [workers, members, chart] = [workerList(), memberList(), attemptChart()];
+  let info = await describe();
+  const queue = { topic, group, path, signal, title: queueTitle(info), hasTasks: taskQueue(info) !== null, latest: () => info };
+  const backlog = backlogSection(queue);
+  const settings = queueSettings(queue);
+  const control = (label, verb) => action(label, () => write("POST", [...path, verb]), { where: outcome });
+  const [pause, resume] = [control("Pause", "pause"), control("Resume", "resume")];
+  const attempts = h("section", {}, chart.element);
+  members.element.hidden = true;
+  settings.refresh(info);
+  page.append(h("p.breadcrumbs", {}, queueBreadcrumbs(info)), h("div.title", {}, h("h1", {}, queue.title), pausing), outcome);
+  page.append(head, attempts, tab, backlog.element, workers.element, members.element, ...settings.elements);
+  page.append(purgeSection(queue), deleteSection(queue));
+
+  let [jobs, letters] = [null, null];
+  poll(2000, signal, async () => {
     info = await describe();
+    const consumers = isForConsumers(info) ? await describeConsumers(queue) : null;
     const note = isRetaining(info) && retainingNote("This queue is retaining records: it has");
     const isHeld = info.held_ms > 0;
-    show(head, problemNotices(info), info.paused && pausedNotice(), isHeld && heldNotice(info), queueStats(info), note);
-    show(pausing, (info.paused || isHeld) && resume, !info.paused && !isForConsumers(info) && pause);
+    const notices = [problemNotices(info), info.paused && pausedNotice(), isHeld && heldNotice(info)];
+    show(head, notices, consumers && consumerNotices(group, consumers), queueStats(info, consumers), note);
+    show(pausing, (info.paused || isHeld) && resume, !info.paused && !consumers && pause);
+    attempts.hidden = workers.element.hidden = consumers !== null;
+    members.element.hidden = consumers === null;
     workers.update(info.recent_workers ?? []);
+    members.update(consumers?.members ?? []);
+    settings.refresh(info);
     chart.update((info.history ?? []).map((item) => ({ ...item, time: item.start_ms + item.duration_ms })), HISTORY_MS);
     if (!jobs || letters !== info.dead_letter) {
       letters = info.dead_letter;
@@ -126,23 +136,23 @@ async function queueView({ page, path: [topic, group], query, signal }) {
       tab.replaceChildren(queue.hasTasks ? h("div.title", {}, heading, taskFilter()) : heading, stateTabs(state), jobs.element);
     }
     await Promise.all([jobs.load(), backlog.load(info)]);
-  };
-  info = await describe();
-  const queue = { topic, group, path, reload, signal, title: queueTitle(info), hasTasks: taskQueue(info) !== null };
-  const backlog = backlogSection(queue);
-  const control = (label, verb) => action(label, () => call("POST", [...path, verb]).then(reload), { where: outcome });
-  const [pause, resume] = [control("Pause", "pause"), control("Resume", "resume")];
-  page.append(
-    h("p.breadcrumbs", {}, queueBreadcrumbs(info)),
-    h("div.title", {}, h("h1", {}, queue.title), pausing),
-    outcome,
-    head,
-  );
-  page.append(h("section", {}, chart.element), tab, backlog.element, workers.element, settings(path, info, reload));
-  page.append(limitsForm(path, info, reload), filterForm(path, info, reload));
-  page.append(purgeSection(queue, () => info), deleteSection(queue, () => info));
-  await poll(2000, signal, reload);
+  });
 }
+
+/** Return the `members`, `problems` and `lag_seconds` of the group whose consumers do a queue's work. */
+async function describeConsumers({ topic, group, signal }) {
+  const described = await get(["broker", "groups", group], { signal }).catch(nullIfMissing);
+  return {
+    members: described?.members ?? [],
+    problems: described?.problems?.filter((problem) => (problem.topic ?? topic) === topic),
+    lag_seconds: described?.topics.find((item) => item.topic === topic)?.lag_seconds,
+  };
+}
+
+const consumerNotices = (group, consumers) => [
+  groupProblems(consumers, "Its group"),
+  h("p.quiet", {}, "This queue only holds the dead letters of the group ", h("a", { href: groupUrl(group) }, group), "."),
+];
 
 const pausedNotice = () =>
   h("div.notice.forbidden", {}, h("strong", {}, "This queue is paused. "), "Workers receive no jobs until you resume it.");
@@ -179,16 +189,16 @@ function workerList() {
   return { element: h("section", {}, h("h2", {}, "Workers"), table.element, others), update };
 }
 
-function deleteSection({ path, title }, latestInfo) {
+function deleteSection({ path, title, latest }) {
   const outcome = h("div.outcome");
   const remove = async () => {
-    const workers = latestInfo().recent_workers?.length;
+    const workers = latest().recent_workers?.length;
     const consequence = [
       "A running worker would start the queue again from the beginning of the topic, and repeat finished jobs.",
       workers ? ` ${plural(workers, "worker")} used it in the last 5 minutes.` : "",
     ];
     const forConsumers = "Its dead letters can then no longer be listed or redriven. The group's offsets are kept.";
-    const text = isForConsumers(latestInfo()) ? forConsumers : consequence.join("");
+    const text = isForConsumers(latest()) ? forConsumers : consequence.join("");
     if (!(await askToConfirm(`Delete ${title}?`, text, "Delete", { name: title }))) return;
     if (await deleteProgress(path, title)) location.hash = "#/queues";
   };
@@ -197,16 +207,15 @@ function deleteSection({ path, title }, latestInfo) {
   return h("section.danger", {}, h("h2", {}, "Delete"), about, button, outcome);
 }
 
-function purgeSection({ path, reload, title }, latestInfo) {
+function purgeSection({ path, title, latest }) {
   const outcome = h("div.outcome");
   const purge = action(
     "Purge queue",
     async () => {
-      const jobs = plural(unfinishedCount(latestInfo()), "job");
+      const jobs = plural(unfinishedCount(latest()), "job");
       const lost = `This queue will skip ${jobs}, even if leased. The records are kept.`;
       if (!(await askToConfirm(`Purge ${title}?`, lost, "Purge", { name: title }))) return;
-      notify(`${plural((await call("POST", [...path, "purge"])).purged, "record")} purged.`);
-      await reload();
+      notify(`${plural((await write("POST", [...path, "purge"])).purged, "record")} purged.`);
     },
     { kind: "danger", where: outcome },
   );
@@ -217,78 +226,32 @@ const ORDERS = { none: "none", key: "by key", partition: "by partition" };
 
 const longestRunning = ({ recent_workers: workers = [] }) => Math.max(...workers.map((item) => item.running_ms ?? -1));
 
-/** Return whether a queue has no workers, and only tracks the dead letters of its group's consumers. */
-const isForConsumers = (info) => Boolean(info.dead_letter) && !info.max_attempts;
-
 const attemptLimit = (info) => (isForConsumers(info) ? "counted by the group's consumers" : (info.max_attempts ?? "no limit"));
 
-const queueStats = (info) =>
+function limitProperties({ limits, limited }) {
+  const badge = (kind) => (limited === kind ? [" ", h("span.badge", {}, "reached")] : []);
+  return [
+    limits?.concurrency && ["Concurrency limit", count(limits.concurrency), ...badge("concurrency")],
+    limits?.rate && ["Rate limit", `${count(limits.rate)} per ${duration(limits.period_ms)}`, ...badge("rate")],
+  ];
+}
+
+const queueStats = (info, consumers) =>
   properties([
     ...Object.entries(STATES).map(([state, title]) => [title, stateCount(info, state)]),
     ["Dead letters", deadBadge(info)],
     info.dead > 0 && ["Total dead letters", count(info.dead)],
     info.removed > 0 && ["Lost to retention", problemCount(info.removed)],
-    ["Time lag", lagText(info.lag_seconds)],
+    ["Time lag", lagText((consumers ?? info).lag_seconds)],
     ["Oldest record", duration(info.oldest_ms)],
-    ["Acknowledged since restart or failover", count(info.acked_attempts)],
-    ["Failed attempts since restart or failover", count(info.failed_attempts)],
+    !consumers && ["Acknowledged since restart or failover", count(info.acked_attempts)],
+    !consumers && ["Failed attempts since restart or failover", count(info.failed_attempts)],
     longestRunning(info) >= 0 && ["Longest running", runningTime({ running_ms: longestRunning(info) })],
     taskQueue(info) && ["Topic", topicLink(info.topic)],
     ["Ordering", ORDERS[info.order]],
     taskQueue(info) ? ["Retries", attemptsText(info)] : ["Maximum attempts", attemptLimit(info)],
     ...limitProperties(info),
-    ...filterProperties(info),
+    info.filter?.key_prefix && ["Key prefix filter", info.filter.key_prefix],
+    info.filter?.header && ["Header filter", info.filter.header],
     info.workers && ["Workers", count(new Set(info.workers.filter(Boolean)).size)],
   ]);
-
-const HINTS = { max_attempts: "Requires a dead-letter topic", backoff_ms: "One per attempt, separated by commas" };
-const TASK_HINTS = {
-  max_attempts: "Each task decides with its max_attempts, which this setting can only lower",
-  backoff_ms: "Each task decides with its backoff, which this setting does not change",
-};
-
-function settings(path, info, load) {
-  const order = dropdown(
-    [
-      ["none", "none: any record to any worker"],
-      ["key", "by key: one record at a time per key"],
-      ["partition", "by partition: one worker per partition"],
-    ],
-    info.order,
-  );
-  const letters = h("input", { value: info.dead_letter ?? "", placeholder: "none", autocomplete: "off", spellcheck: "false" });
-  const attempts = h("input", { type: "number", min: 1, max: 10_000, value: info.max_attempts ?? "", placeholder: "5" });
-  const backoff = h("input", { value: info.backoff_ms.map((item) => item / 1000).join(", "), placeholder: "1, 10, 60" });
-  const hasTasks = taskQueue(info) !== null;
-  const hints = hasTasks ? TASK_HINTS : HINTS;
-  const parts = h(
-    "div.fields",
-    {},
-    field("Ordering", order),
-    field("Dead-letter topic", letters),
-    field("Maximum attempts", attempts, hints.max_attempts),
-    field("Retry delays (seconds)", backoff, hints.backoff_ms),
-  );
-  const values = () => ({
-    order: order.value,
-    dead_letter: letters.value || null,
-    max_attempts: (letters.value && Number(attempts.value)) || null,
-    backoff_ms: backoff.value
-      .split(",")
-      .filter((item) => item.trim())
-      .map((item) => Math.round(Number(item) * 1000)),
-  });
-  let saved = values();
-  const sheet = form([parts], "Save settings", async () => {
-    // Send only the edited fields, so that changes that others made since the form was shown are kept.
-    const current = values();
-    const changed = Object.entries(current).filter(([name, value]) => String(value) !== String(saved[name]));
-    const done = await call("PATCH", path, { body: Object.fromEntries(changed) });
-    saved = current;
-    const isOverridden = hasTasks && changed.some(([name]) => name in TASK_HINTS);
-    const warnings = [isOverridden && "each task decides its own attempts and retry delays", done.warning].filter(Boolean);
-    notify(warnings.length ? `Settings saved, but ${warnings.join(", and ")}.` : "Settings saved.");
-    await load();
-  });
-  return h("details.sheet", {}, h("summary.button", {}, "Settings"), sheet);
-}

@@ -1,12 +1,14 @@
 // Paginated readers that merge the records of one or more partitions by timestamp.
 //
-// A `filter` holds the query parameters `key`, `key_prefix` and `header`, or is null to read all records.
+// A `filter` holds the query parameters `key`, `key_prefix`, `header` and `since`, or is null to read all records.
 
 import { get, getLines } from "./api.js";
+import { sum } from "./dom.js";
 import { decodeMessages } from "./schema_values.js";
 
 const PAGE = 50;
 const MAX_MATCHES = 2000;
+const MAX_LIVE_RECORDS = 2000;
 
 /** Fetch a page of records. If retention has deleted the requested offset, start at the log start instead. */
 async function fetchPage(topic, partition, query, signal) {
@@ -114,15 +116,19 @@ class FilteredBackwards extends Backwards {
 /**
  * Merges several partitions by timestamp, fetching `size` records at a time.
  *
- * With `from` set to "latest" it reads backwards. With "earliest" it reads forwards, and with "offset" or "time" forwards from
- * `at`. `info` is the API's description of the topic.
+ * With `from` set to "latest" it reads backwards. With "earliest" it reads forwards, and with "offset" or "stored" forwards
+ * from `at`. With "time" it reads forwards the records whose timestamp is `at` or later, which can be anywhere in a partition.
+ * `info` is the API's description of the topic.
  */
 export class MergedRecords {
-  constructor(info, partitions, { from, at, filter = null, size = PAGE }) {
+  undecoded = []; // they remain if a request fails, for the next call
+
+  constructor(info, partitions, { from, at, filter: conditions = null, size = PAGE }) {
     this.info = info;
+    const filter = from === "time" ? { ...conditions, since: at } : conditions;
     const [backwards, forwards] = filter ? [FilteredBackwards, FilteredForwards] : [Backwards, Forwards];
     const kind = from === "latest" ? backwards : forwards;
-    const begin = { earliest: { from: "earliest" }, offset: { offset: at }, time: { from: `time:${at}` } }[from];
+    const begin = { offset: { offset: at }, stored: { from: `time:${at}` } }[from] ?? { from: "earliest" };
     this.precedes = kind.precedes;
     this.sources = partitions
       .filter((item) => item.high_watermark > item.log_start_offset)
@@ -136,40 +142,53 @@ export class MergedRecords {
   /** Return the next record by timestamp, or null at the end. Records of one partition always stay in offset order. */
   async next(signal) {
     const empty = this.sources.filter((item) => !item.buffer.length && !item.ended);
-    if (empty.length) {
-      await Promise.all(empty.map((item) => item.fill(signal)));
-      await decodeMessages(this.info, empty.flatMap((item) => item.buffer), signal);
-    }
+    const fill = async (item) => {
+      await item.fill(signal);
+      this.undecoded.push(...item.buffer);
+    };
+    if (empty.length) await Promise.all(empty.map(fill));
+    if (this.undecoded.length) await decodeMessages(this.info, this.undecoded, signal);
+    this.undecoded = [];
     const open = this.sources.filter((item) => item.buffer.length);
     if (!open.length) return null;
     return open.reduce((best, item) => (this.precedes(item.buffer[0], best.buffer[0]) ? item : best)).buffer.shift();
   }
 }
 
-/** Polls partitions for new records. */
+/**
+ * Polls a topic for new records, from the ends in its description `info`. `isFollowed` selects partitions, also new ones.
+ *
+ * `skipped` counts the records that it could not keep up with, or that were deleted first. `behind` counts those not read yet.
+ */
 export class Tail {
-  constructor(topic, partitions, filter = null) {
-    Object.assign(this, { topic, filter });
-    this.next = new Map(partitions.map((item) => [item.partition, item.high_watermark]));
+  skipped = 0;
+  behind = 0;
+
+  constructor(info, isFollowed, filter = null) {
+    Object.assign(this, { isFollowed, filter, epoch: info.epoch });
+    this.next = new Map(info.partitions.map((item) => [item.partition, item.high_watermark]));
   }
 
-  /** Return the records since the last call, oldest first. If a partition grew by more than a page, return its newest page. */
-  async arrived(signal) {
-    const info = await get(["broker", "topics", this.topic], { signal });
-    const { partitions } = info;
-    for (const { partition, high_watermark: end } of partitions) {
-      if (end < this.next.get(partition)) this.next.set(partition, 0); // a new rocket epoch, or a recreated topic
-    }
-    const grown = partitions.filter((item) => item.high_watermark > this.next.get(item.partition)); // false if not followed
-    const pages = await Promise.all(
-      grown.map(async ({ partition, high_watermark: end }) => {
-        const offset = Math.max(this.next.get(partition), this.filter ? 0 : end - PAGE);
-        const page = await fetchPage(this.topic, partition, { offset, limit: PAGE, ...this.filter }, signal);
-        this.next.set(partition, page.next_offset);
-        return page.messages;
-      }),
-    );
-    await decodeMessages(info, pages.flat(), signal);
-    return pages.flat().sort((a, b) => a.timestamp_ms - b.timestamp_ms);
+  /** Return the records since the last call, oldest first, given the topic's new description. A failed call moves nothing. */
+  async arrived(info, signal) {
+    if (info.epoch !== this.epoch) this.next.clear(); // a rocket topic has lost its records, and its offsets start again
+    this.epoch = info.epoch;
+    const nextIn = ({ partition }) => this.next.get(partition) ?? 0;
+    const grown = info.partitions.filter((item) => this.isFollowed(item) && item.high_watermark > nextIn(item));
+    const limit = Math.max(PAGE, Math.floor(MAX_LIVE_RECORDS / Math.max(1, grown.length)));
+    const read = async (item) => {
+      // The node applies a filter, and skips the other records faster than they arrive.
+      const offset = Math.max(nextIn(item), item.log_start_offset, this.filter ? 0 : item.high_watermark - limit);
+      const page = await fetchPage(info.topic, item.partition, { offset, limit, ...this.filter }, signal);
+      return { ...page, partition: item.partition, skipped: Math.max(offset, page.log_start_offset) - nextIn(item) };
+    };
+    const pages = await Promise.all(grown.map(read));
+    const messages = pages.flatMap((page) => page.messages);
+    await decodeMessages(info, messages, signal);
+
+    for (const page of pages) this.next.set(page.partition, page.next_offset);
+    this.skipped += sum(pages, (page) => page.skipped);
+    this.behind = sum(pages, (page) => page.high_watermark - page.next_offset);
+    return messages.sort((a, b) => a.timestamp_ms - b.timestamp_ms);
   }
 }

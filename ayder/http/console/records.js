@@ -1,12 +1,16 @@
 // Records view of a topic: start position, search, live tail and download. The controls' state is kept in the URL.
 
-import { get, poll } from "./api.js";
-import { bytes, count, dateTime, h, keyText, plural, saveFile, show, TIME_LABEL } from "./dom.js";
+import { action } from "./actions.js";
+import { isTransient } from "./api.js";
+import { bytes, clock, count, dateTime, h, keyText, plural, saveFile, show, TIME_LABEL } from "./dom.js";
+import { dropdown, field } from "./fields.js";
 import { topicUrl } from "./location.js";
-import { dropdown, errorNotice, field, notify, properties } from "./parts.js";
+import { notify, warn } from "./notifications.js";
+import { errorNotice, properties } from "./parts.js";
+import { poll, untilLoaded } from "./polling.js";
 import { MergedRecords, Tail } from "./reading.js";
 import { decodedValue, storedBytes } from "./schema_values.js";
-import { fromBase64, textOf, unescaped, valueView } from "./values.js";
+import { fromBase64, indented, textOf, unescaped, valueView } from "./values.js";
 
 const ROWS = 50;
 const MAX_LIVE_ROWS = 500;
@@ -17,27 +21,33 @@ const PREVIEW = 300;
 const MAX_DOWNLOAD = 100_000;
 const DOWNLOAD_PAGE = 1000;
 
-/** Show the view. `info` is the API's description of the topic, and `query` holds the URL fragment's parameters. */
-export async function recordsView({ page, topic, info, query, signal }) {
-  const view = new Records(topic, info, signal);
+/** Show the view. `topic` is a `WatchedTopic`, and `query` holds the URL fragment's parameters. */
+export function recordsView({ page, topic, query, signal }) {
+  const view = new Records(topic, signal);
   view.read(query);
   page.append(view.element);
-  await view.begin();
+  view.begin();
 }
 
 class Records {
-  constructor(topic, info, signal) {
+  constructor(topic, signal) {
     Object.assign(this, { topic, signal });
     this.reader = null;
+    this.scanned = 0;
     this.run = new AbortController();
-    const partitions = info.partitions.map(({ partition }) => [partition, `partition ${partition}`]);
-    this.partition = dropdown([["", "all partitions"], ...partitions], "");
+    signal.addEventListener("abort", () => this.run.abort());
+    this.partition = dropdown([["", "all partitions"]], "");
+    topic.follow(({ partitions }) => {
+      const added = partitions.slice(this.partition.length - 1);
+      this.partition.append(...added.map(({ partition }) => h("option", { value: partition }, `partition ${partition}`)));
+    });
     this.from = dropdown(
       [
         ["latest", "newest first"],
         ["earliest", "oldest first"],
         ["offset", "from an offset"],
         ["time", "from a time"],
+        ["stored", "from a time of storing"],
       ],
       "latest",
     );
@@ -60,9 +70,9 @@ class Records {
     this.live = h("input", { type: "checkbox", role: "switch" });
     this.list = h("div.records", { "aria-label": "Records" });
     this.state = h("p.quiet", { "aria-live": "polite" });
-    const loadMore = () => this.#runTask((signal) => this.#read(signal));
-    this.more = h("button", { type: "button", hidden: true, onclick: loadMore }, "Load more");
-    this.save = h("button", { type: "button", onclick: () => this.#download() }, "Download");
+    this.outcome = h("div.outcome");
+    this.more = action("Load more", () => this.#read(this.run.signal), { where: this.outcome });
+    this.save = action("Download", () => this.#download(this.run.signal), { where: this.outcome });
     this.offsetField = field("Offset", this.offset);
     this.timeField = field(TIME_LABEL, this.time);
     const controls = h(
@@ -82,7 +92,8 @@ class Records {
     controls.addEventListener("change", () => this.#changed());
     const heads = ["Partition : offset", "Time", "Key", "Value"].map((title) => h("span", {}, title));
     const titles = h("div.heads", { "aria-hidden": "true" }, heads);
-    this.element = h("div", {}, controls, titles, this.list, this.state, h("div.buttons", {}, this.more, this.save));
+    const buttons = h("div.buttons", {}, this.more, this.save);
+    this.element = h("div", {}, controls, this.state, titles, this.list, buttons, this.outcome);
   }
 
   /** Set the controls from the URL fragment's parameters. */
@@ -102,6 +113,7 @@ class Records {
     if (!Number.isNaN(time)) this.time.value = dateTime(time).slice(0, 19).replace(" ", "T");
     if (!this.from.value) this.from.value = "latest";
     this.live.checked = query.has("live");
+    if (this.live.checked) this.from.value = "latest";
   }
 
   /** Return a shareable URL fragment for the current controls. */
@@ -111,11 +123,11 @@ class Records {
     if (this.from.value !== "latest") query.set("from", this.from.value);
     if (this.from.value === "offset") query.set("offset", this.offset.value);
     // The time is in UTC, so that the link shows the same records in every time zone.
-    if (this.from.value === "time" && this.time.value) query.set("time", new Date(this.time.value).toISOString());
+    if (this.#startsAtTime && this.time.value) query.set("time", new Date(this.time.value).toISOString());
     for (const [name, value] of Object.entries(this.#filter() ?? {})) query.set(name, value);
     if (this.search.value) query.set("contains", this.search.value);
     if (this.live.checked) query.set("live", "1");
-    return `${topicUrl(this.topic)}${query.size ? `?${query}` : ""}`;
+    return `${topicUrl(this.topic.name)}${query.size ? `?${query}` : ""}`;
   }
 
   /** Return the query parameters with which the node selects records, or null if there are none. */
@@ -125,106 +137,125 @@ class Records {
     return given.length ? Object.fromEntries(given) : null;
   }
 
+  get #startsAtTime() {
+    return this.from.value === "time" || this.from.value === "stored";
+  }
+
   #changed() {
     if (this.live.checked) this.from.value = "latest";
     history.replaceState(null, "", this.#fragment());
-    return this.begin();
+    this.begin();
   }
 
   /** Restart reading with the current controls. */
-  async begin() {
+  begin() {
     this.run.abort();
     this.run = new AbortController();
+    const { signal } = this.run;
     this.offsetField.hidden = this.from.value !== "offset";
-    this.timeField.hidden = this.from.value !== "time";
-    if (this.from.value === "time" && !this.time.value) return; // no time has been chosen yet
-    await this.#runTask(async (signal) => {
-      const partitions = await this.#selectedPartitions(signal);
-      this.reader = this.#createReader(partitions, this.search.value ? SEARCH_PAGE : ROWS);
-      this.list.replaceChildren();
-      if (this.#filter()) show(this.state, "Searching …");
-      await this.#read(signal);
-      if (this.live.checked) await this.#follow(new Tail(this.topic, partitions, this.#filter()), signal);
-    });
+    this.timeField.hidden = !this.#startsAtTime;
+    this.#clear();
+    if (this.#startsAtTime && !this.time.value) show(this.state, "Enter a date and a time.");
+    else untilLoaded(signal, () => this.#start(signal), { canBeSlow: true });
   }
 
-  async #selectedPartitions(signal) {
-    this.info = await get(["broker", "topics", this.topic], { signal });
-    return this.info.partitions.filter((item) => !this.partition.value || String(item.partition) === this.partition.value);
+  #clear() {
+    this.scanned = 0;
+    this.list.replaceChildren();
+    this.outcome.replaceChildren();
+    this.more.hidden = this.save.hidden = true;
+  }
+
+  async #start(signal) {
+    this.#clear();
+    show(this.state, "Reading …");
+    try {
+      const info = await this.topic.read();
+      signal.throwIfAborted();
+      this.readAt = Date.now();
+      this.reader = this.#createReader(info, this.search.value ? SEARCH_PAGE : ROWS);
+      await this.#read(signal);
+      if (this.live.checked) this.#follow(new Tail(info, (item) => this.#isSelected(item), this.#filter()), signal);
+    } catch (error) {
+      if (signal.aborted || isTransient(error)) throw error;
+      show(this.state, errorNotice(error)); // beside the controls, whose values may be its cause
+    }
+  }
+
+  #isSelected({ partition }) {
+    return !this.partition.value || String(partition) === this.partition.value;
   }
 
   /** Create a reader at the selected start position. */
-  #createReader(partitions, size) {
-    const at = this.from.value === "time" ? new Date(this.time.value).toISOString() : this.offset.value;
-    return new MergedRecords(this.info, partitions, { from: this.from.value, at, filter: this.#filter(), size });
-  }
-
-  /** Run `task` until it finishes, the controls change or the view closes, and display any error. */
-  async #runTask(task) {
-    const signal = AbortSignal.any([this.signal, this.run.signal]);
-    signal.addEventListener("retry", ({ detail }) => detail && show(this.state, errorNotice(detail, "Request failed; retrying")));
-    try {
-      await task(signal);
-    } catch (error) {
-      if (!signal.aborted) show(this.state, errorNotice(error));
-    }
+  #createReader(info, size) {
+    const at = this.#startsAtTime ? new Date(this.time.value).toISOString() : this.offset.value;
+    const partitions = info.partitions.filter((item) => this.#isSelected(item));
+    return new MergedRecords(info, partitions, { from: this.from.value, at, filter: this.#filter(), size });
   }
 
   /** Append the next page of matching records, scanning at most `MAX_SCANNED` records. */
   async #read(signal) {
-    this.more.hidden = true;
-    let [matched, scanned, characters] = [0, 0, 0];
-    while (matched < ROWS && scanned < MAX_SCANNED && characters < MAX_PAGE_CHARACTERS) {
+    const lastToScan = this.scanned + MAX_SCANNED;
+    let [matched, characters] = [0, 0];
+    while (matched < ROWS && this.scanned < lastToScan && characters < MAX_PAGE_CHARACTERS) {
       const message = await this.reader.next(signal);
       signal.throwIfAborted();
       if (message === null) break;
-      scanned += 1;
+      this.scanned += 1;
+      if (this.scanned % SEARCH_PAGE === 0) show(this.state, `Scanned ${count(this.scanned)} records …`);
       if (!this.#matches(message)) continue;
       matched += 1;
       characters += (message.value ?? message.value_b64).length;
       this.list.append(row(message));
-      if (scanned % ROWS === 0) show(this.state, `Scanned ${count(scanned)} records …`);
     }
+    show(this.state, this.#summary(), ` Read at ${clock(this.readAt)}; turn on Live for new records.`);
+    this.save.hidden = !this.list.childElementCount;
+    this.more.hidden = this.reader.ended || this.live.checked;
+  }
+
+  #summary() {
     const shown = this.list.childElementCount;
-    const searched = this.search.value ? ` found in ${count(scanned)} scanned` : "";
-    const first = h("a", { href: topicUrl(this.topic, "produce") }, "Produce one");
-    const noMatch = this.key.value && !this.header.value ? "No records have this key." : "No records match this filter.";
-    const none = this.#filter() ? noMatch : ["No records found. ", first];
-    show(this.state, shown || searched ? `${plural(shown, "record")}${searched}.` : none);
-    this.save.hidden = !shown;
-    this.more.hidden = this.reader.ended;
+    if (this.search.value) return `${plural(shown, "record")} found in ${count(this.scanned)} scanned.`;
+    if (shown) return `${plural(shown, "record")}.`;
+    if (this.key.value && !this.header.value) return "No records have this key.";
+    if (this.#filter()) return "No records match this filter.";
+    return ["No records found. ", h("a", { href: topicUrl(this.topic.name, "produce") }, "Produce one"), "."];
   }
 
   /** Download the matching records, from the selected start position, as an NDJSON file. */
-  async #download() {
-    if (this.save.disabled) return;
-    this.save.disabled = true;
+  async #download(signal) {
     try {
-      await this.#runTask(async (signal) => {
-        const reader = this.#createReader(await this.#selectedPartitions(signal), DOWNLOAD_PAGE);
-        const lines = [];
-        for (let scanned = 0; lines.length < MAX_DOWNLOAD; scanned += 1) {
-          const message = await reader.next(signal);
-          if (message === null) break;
-          if (this.#matches(message)) lines.push(`${JSON.stringify(message)}\n`);
-          if (scanned % 1000 === 0) this.save.textContent = `Downloading: ${count(lines.length)}`;
-        }
-        saveFile(`${this.topic}.ndjson`, lines, "application/x-ndjson");
-        notify(`${plural(lines.length, "record")} downloaded${reader.ended ? "" : ", the limit for one file"}.`);
-      });
+      const reader = this.#createReader(await this.topic.read(), DOWNLOAD_PAGE);
+      const lines = [];
+      for (let scanned = 0; lines.length < MAX_DOWNLOAD; scanned += 1) {
+        const message = await reader.next(signal);
+        if (message === null) break;
+        if (this.#matches(message)) lines.push(`${JSON.stringify(message)}\n`);
+        if (scanned % 1000 === 0) this.save.textContent = `Downloading: ${count(lines.length)}`;
+      }
+      saveFile(`${this.topic.name}.ndjson`, lines, "application/x-ndjson");
+      if (!reader.ended) warn("that is the limit for one file, and the topic has more");
+      notify(`${plural(lines.length, "record")} downloaded.`);
     } finally {
-      this.save.disabled = false;
       this.save.textContent = "Download";
     }
   }
 
-  async #follow(tail, signal) {
-    await poll(1000, signal, async () => {
-      const arrived = (await tail.arrived(signal)).filter((message) => this.#matches(message));
-      this.list.prepend(...arrived.reverse().map((message) => row(message, "new")));
+  #follow(tail, signal) {
+    let removed = 0;
+    poll(1000, signal, async () => {
+      const arrived = (await tail.arrived(await this.topic.read(), signal)).filter((message) => this.#matches(message));
+      signal.throwIfAborted();
+      removed += Math.max(0, this.list.childElementCount + arrived.length - MAX_LIVE_ROWS);
+      this.list.prepend(...arrived.slice(-MAX_LIVE_ROWS).reverse().map((message) => row(message, "new")));
       while (this.list.childElementCount > MAX_LIVE_ROWS) this.list.lastChild.remove();
-      show(this.state, `Live: ${plural(this.list.childElementCount, "record")} shown.`);
-      this.more.hidden = true;
+      show(
+        this.state,
+        `Live: ${plural(this.list.childElementCount, "record")} shown.`,
+        removed > 0 && ` ${plural(removed, "older record")} no longer shown.`,
+        tail.behind > 0 && ` ${plural(tail.behind, "record")} not read yet.`,
+        tail.skipped > 0 && [" ", h("span.badge.warn", {}, `${plural(tail.skipped, "record")} skipped without being read`)],
+      );
       this.save.hidden = !this.list.childElementCount;
     });
   }
@@ -277,6 +308,9 @@ function row(message, kind = "") {
   return element;
 }
 
+const isStoredAsOtherJson = ({ value }, json) => /^\s*[{["]/.test(value ?? "") && indented(value) !== indented(json);
+const storedValue = ({ value }) => h("details", {}, h("summary", {}, "As stored"), valueView(value));
+
 export function recordDetails(message, text = valueText(message)) {
   const [content, decoded] = [storedBytes(message), decodedValue(message)];
   const saveValue = () => saveFile(`${message.partition}-${message.offset}.bin`, [content]);
@@ -295,6 +329,7 @@ export function recordDetails(message, text = valueText(message)) {
     ]),
     decoded?.error && h("div.notice.forbidden", {}, h("strong", {}, "Not decoded: "), decoded.error),
     valueView(text, content),
+    decoded?.json && isStoredAsOtherJson(message, decoded.json) && storedValue(message),
     text !== null && navigator.clipboard ? copy : null,
     h("button.plain", { type: "button", onclick: saveValue }, decoded?.json ? "Save encoded value" : "Save value"),
   );

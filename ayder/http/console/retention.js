@@ -1,51 +1,95 @@
 // Retention fields, and the form that sets a topic's retention after saying how much it would delete.
 
-import { call, fetchHistory, get } from "./api.js";
+import { askToConfirm } from "./actions.js";
+import { fetchHistory, write } from "./api.js";
 import { bytes, count, duration, h, plural, sum } from "./dom.js";
-import { askToConfirm, field, form, notify } from "./parts.js";
+import { EditForm } from "./edit_form.js";
+import { fieldRow, NumberField, SwitchField } from "./fields.js";
 import { offsetAtTime } from "./reading.js";
 
 export const retentionText = ({ ttl_ms: age, max_bytes: size, keep_unfinished: keeps }) =>
   [age ? duration(age) + (keeps ? " once finished" : "") : "", size ? bytes(size) : ""].filter(Boolean).join(", ") || "forever";
 
-/** Create the retention fields: age in hours and size in MiB. 0 means no limit, and an empty field gives undefined. */
-export function retentionFields(empty, { ttl_ms: age = 0, max_bytes: size = 0 } = {}) {
-  const limit = (label, unit, value) => {
-    const input = h("input", { type: "number", min: 0, step: "any", value: value ? value / unit : "", placeholder: empty });
-    return { field: field(label, input), value: () => (input.value ? Math.round(Number(input.value) * unit) : undefined) };
+const VARIES = "varies by partition";
+
+export function topicRetentionText({ partitions }) {
+  const texts = new Set(partitions.map(({ retention }) => retentionText(retention)));
+  return texts.size > 1 ? VARIES : [...texts][0];
+}
+
+/** A limit, which is shown as empty if there is none or if the partitions differ. */
+class LimitField extends NumberField {
+  format(value) {
+    return super.format(value || null);
+  }
+
+  set(value) {
+    this.control.placeholder = value === VARIES ? VARIES : "no limit";
+    super.set(value);
+  }
+
+  describe(value) {
+    return this.format(value) || value || "no limit";
+  }
+}
+
+export const retentionFields = (placeholder) => ({
+  ttl_ms: new LimitField("Retention (hours)", { unit: 3_600_000, placeholder, hint: "0 for no limit" }),
+  max_bytes: new LimitField("Retention (MiB per partition)", { unit: 1 << 20, placeholder, hint: "0 for no limit" }),
+});
+
+function valuesOf({ partitions }) {
+  const common = (name) => {
+    const values = new Set(partitions.map(({ retention }) => retention[name]));
+    return values.size > 1 ? VARIES : [...values][0];
   };
-  return [limit("Retention (hours)", 3_600_000, age), limit("Retention (MiB per partition)", 1 << 20, size)];
+  return { ttl_ms: common("ttl_ms"), max_bytes: common("max_bytes"), keep_unfinished: Boolean(common("keep_unfinished")) };
 }
 
-export function retentionForm(topic, current, signal) {
-  const [age, size] = retentionFields("no limit", current);
-  const keep = h("input", { type: "checkbox", checked: Boolean(current?.keep_unfinished) });
-  const fields = h("div.fields", {}, age.field, size.field, field("Keep unfinished jobs", keep));
-  return form([h("h2", {}, "Retention"), fields], "Set retention", async () => {
-    const limits = { ttl_ms: age.value() ?? 0, max_bytes: size.value() ?? 0 };
-    const { partitions } = await get(["broker", "topics", topic], { signal });
-    const wasKept = Boolean(partitions[0].retention.keep_unfinished);
-    if (partitions.some(({ retention }) => isStricter(limits, retention)) || (wasKept && !keep.checked && limits.ttl_ms)) {
-      const spared = keep.checked ? " The age limit spares any of them that a queue has not finished." : "";
-      const consequence = (await describeLoss(topic, partitions, limits, signal)) + spared;
-      if (!(await askToConfirm(`Limit ${topic} to ${retentionText(limits)}?`, consequence, "Set retention"))) return;
-    }
-    const changed = keep.checked === wasKept ? {} : { keep_unfinished: keep.checked };
-    await call("POST", ["broker", "retention"], { body: { topic, ...limits, ...changed } });
-    notify("Retention updated.");
+/** A limit that the user has emptied is removed. */
+const settingsOf = (changes) => Object.fromEntries(Object.entries(changes).map(([name, value]) => [name, value ?? 0]));
+
+export function retentionForm(topic) {
+  const fields = { ...retentionFields(), keep_unfinished: new SwitchField("Keep unfinished jobs") };
+  const scope = h("p.quiet", {}, "A limit that you edit applies to every partition.");
+  const editor = new EditForm([h("h2", {}, "Retention"), scope, fieldRow(Object.values(fields))], "Set retention", {
+    fields,
+    read: async () => valuesOf(await topic.read()),
+    confirm: (changes) => confirmLoss(topic, settingsOf(changes)),
+    save: async (changes) => {
+      await write("POST", ["broker", "retention"], { body: { topic: topic.name, ...settingsOf(changes) } });
+      return "Retention updated.";
+    },
   });
+  topic.follow((info) => editor.refresh(valuesOf(info)));
+  return editor.element;
 }
 
-const isStricter = (limits, before) =>
-  Object.keys(limits).some((name) => (limits[name] || Infinity) < (before[name] || Infinity));
+/** Ask before settings that can delete records sooner. */
+async function confirmLoss({ name, info, signal }, settings) {
+  const partitions = info.partitions.map((item) => ({ ...item, retention: { ...item.retention, ...settings } }));
+  if (!partitions.some(({ retention }, at) => isStricter(retention, info.partitions[at].retention))) return true;
+  const spared = partitions[0].retention.keep_unfinished ? " The age limit spares any that a queue has not finished." : "";
+  const consequence = (await describeLoss(name, partitions, signal)) + spared;
+  const limits = topicRetentionText({ partitions });
+  const question = limits === VARIES ? `Shorten the retention of ${name}?` : `Limit ${name} to ${limits}?`;
+  return askToConfirm(question, consequence, "Set retention");
+}
+
+function isStricter(after, before) {
+  const isLower = (name) => (after[name] || Infinity) < (before[name] || Infinity);
+  return isLower("ttl_ms") || isLower("max_bytes") || (after.ttl_ms > 0 && before.keep_unfinished && !after.keep_unfinished);
+}
+
 const recordCount = (partition) => partition.high_watermark - partition.log_start_offset;
 
-/** Say how much the limits would delete now. Within a partition, the estimate assumes that all records have the same size. */
-async function describeLoss(topic, partitions, { ttl_ms: age, max_bytes: size }, signal) {
+/** Say how much each partition's `retention` would delete now. The estimate assumes that its records have the same size. */
+async function describeLoss(topic, partitions, signal) {
   const filled = partitions.filter(recordCount);
   const total = sum(filled, recordCount);
-  const now = age ? (await fetchHistory(signal)).now_ms : 0; // the browser's clock may differ from the node's
+  const now = (await fetchHistory(signal)).now_ms; // the browser's clock may differ from the node's
   const lostShare = async (partition) => {
+    const { ttl_ms: age, max_bytes: size } = partition.retention;
     const start = age ? await offsetAtTime(topic, partition, Math.max(0, now - age), signal) : partition.log_start_offset;
     const byAge = (start - partition.log_start_offset) / recordCount(partition);
     const bySize = size && partition.bytes > size ? 1 - size / partition.bytes : 0;

@@ -1,6 +1,6 @@
 // Converts between stored values and JSON by a topic's Avro or Protobuf schema. The node does the conversion.
 
-import { call } from "./api.js";
+import { isTransient, post } from "./api.js";
 import { fromBase64, toBase64 } from "./values.js";
 
 const MAX_VALUE_BYTES = 1 << 20;
@@ -9,8 +9,10 @@ const MAX_BATCH_CHARACTERS = 2 << 20;
 const utf8 = new TextEncoder();
 const results = new WeakMap();
 
-/** Return whether the values of a topic with this schema setting are stored as something other than plain JSON. */
-export const isEncoded = (schema) => schema?.encoding === "binary" || schema?.framing === "confluent";
+/** Return whether a topic stores values differently from how they are entered. In Avro's own JSON, "12.50" is another number. */
+const needsEncoding = ({ schema }) => Boolean(schema) && !(schema.encoding === "plain-json" && schema.framing === "none");
+
+const isTombstone = (headers) => "ayder-tombstone" in (headers ?? {});
 
 /** Return `{json}` or `{error}` for a message that `decodeMessages` has tried to decode, and otherwise undefined. */
 export const decodedValue = (message) => results.get(message);
@@ -18,10 +20,11 @@ export const decodedValue = (message) => results.get(message);
 /** Return a message's value as it is stored. */
 export const storedBytes = ({ value, value_b64: encoded }) => (encoded === undefined ? utf8.encode(value) : fromBase64(encoded));
 
-/** Return a typed record's value field for `text`, which must be JSON if the topic's values are encoded. */
-export async function valueField(topic, schema, text) {
-  if (!isEncoded(schema)) return { value: text };
-  return { value_b64: (await call("POST", ["broker", "topics", topic, "encode"], { body: text })).value_b64 };
+/** Return a typed record's value field for `text`, which must be plain JSON if the topic that `info` describes has a schema. */
+export async function valueField(info, text, headers) {
+  if (!info || !needsEncoding(info) || (text === "" && isTombstone(headers))) return { value: text };
+  const options = { body: text, query: { plain: 1 } };
+  return { value_b64: (await post(["broker", "topics", info.topic, "encode"], options)).value_b64 };
 }
 
 /** Decode the values of those messages that need it. `info` is the API's description of their topic. */
@@ -37,13 +40,12 @@ export async function decodeMessages(info, messages, signal) {
   }
 }
 
-/** Return the topic that decodes a message, or null. A dead letter from release 0.5.0 or earlier needs its original topic. */
+/** Return the topic that decodes a message, or null. An old dead letter has no `ayder-first-written`, and needs its origin. */
 function schemaTopic(info, message) {
   const headers = message.headers ?? {};
-  if ("ayder-erased" in headers && !message.value && !message.value_b64) return null;
-  if (isEncoded(info.schema)) return info.topic;
-  if (/^\s*\{\s*"/.test(message.value ?? "")) return null;
+  if (("ayder-erased" in headers || isTombstone(headers)) && !message.value && !message.value_b64) return null;
   if (info.schema || info.had_schema || "ayder-first-written" in headers) return info.topic;
+  if (/^\s*\{\s*"/.test(message.value ?? "")) return null;
   const mayHaveSchemaId = message.value?.startsWith("\0") || /^A[A-P]/.test(message.value_b64 ?? "");
   return headers["ayder-dead-topic"] ?? (mayHaveSchemaId ? info.topic : null);
 }
@@ -72,9 +74,9 @@ async function decodeBatch(topic, batch, areDeadLetters, signal) {
   );
   if (positions.flat().every(Number.isInteger)) body.positions = positions; // they select the version of the schema
   try {
-    return (await call("POST", ["broker", "topics", topic, "decode"], { body, signal })).values;
+    return (await post(["broker", "topics", topic, "decode"], { body, signal })).values;
   } catch (error) {
-    signal.throwIfAborted();
+    if (signal.aborted || isTransient(error)) throw error;
     return batch.map(() => ({ error: error.message }));
   }
 }

@@ -1,18 +1,23 @@
 // Schema registry views: schemas, versions, compatibility checks and registration.
 
-import { call, get, poll } from "./api.js";
+import { action, askToConfirm, form, sheet } from "./actions.js";
+import { get, post, write } from "./api.js";
 import { count, h, plural, show } from "./dom.js";
-import { action, askToConfirm, dropdown, field, filterField, form, notify, pageLinks, properties, Table } from "./parts.js";
-import { valueView } from "./values.js";
+import { ChoiceField, fieldRow, filledValues, TextAreaField, TextField } from "./fields.js";
+import { notify, resultNotice } from "./notifications.js";
+import { filterField, pageLinks, properties, Table } from "./parts.js";
+import { poll } from "./polling.js";
+import { indented, valueView } from "./values.js";
 
 const PAGE = 1000;
+const TYPES = { avro: "Avro", proto: "Protobuf" };
 const COMPATIBLE = ["backward", "forward", "full", "none"].map((item) => [item, item]);
 
 export const schemasView = (route) => (route.path.length ? schemaView(route) : listView(route));
 
 const schemaUrl = (name, version) => `#/schemas/${encodeURIComponent(name)}${version ? `/${version}` : ""}`;
 
-async function listView({ page, query, signal }) {
+function listView({ page, query, signal }) {
   const table = new Table(
     [
       { title: "Schema", kind: "wide", of: ({ name }) => h("a", { href: schemaUrl(name) }, name), by: ({ name }) => name },
@@ -28,15 +33,9 @@ async function listView({ page, query, signal }) {
   let schemas = [];
   const update = () => table.update(schemas.filter(({ name }) => filter.matches(name)));
   const filter = filterField("Filter schemas", update);
-  const name = h("input", { required: true, autocomplete: "off", spellcheck: "false" });
-  const newSchema = h(
-    "details.sheet",
-    {},
-    h("summary.button", {}, "New schema"),
-    registration(() => name.value, field("Name", name)),
-  );
+  const newSchema = sheet("New schema", registration(new TextField("Name", { required: true })));
   page.append(h("div.title", {}, h("h1", {}, "Schemas"), h("div.tools", {}, filter.element), newSchema), table.element, more);
-  await poll(5000, signal, async () => {
+  poll(5000, signal, async () => {
     const listed = await get(["schemas"], { query: { limit: PAGE, after }, signal });
     schemas = listed.schemas;
     update();
@@ -44,38 +43,40 @@ async function listView({ page, query, signal }) {
   });
 }
 
-/** Create the form that registers a schema version or checks its compatibility. */
-function registration(nameOf, nameField, { type = "avro", schema = "", compatibility = "" } = {}) {
-  const kind = dropdown(
-    [
-      ["avro", "Avro"],
-      ["proto", "Protobuf"],
-    ],
-    type,
-  );
-  const rule = dropdown([["", "unchanged (backward for a new schema)"], ...COMPATIBLE], compatibility);
-  const text = h("textarea.code", { rows: 12, required: true, spellcheck: "false", "aria-label": "Schema" });
-  text.value = formatJson(schema);
-  const body = () => ({ type: kind.value, schema: text.value, ...(rule.value && { compatibility: rule.value }) });
-  const parts = [h("div.fields", {}, nameField, field("Type", kind), field("Compatibility", rule)), field("Schema", text)];
-  const element = form(parts, "Register", async () => {
-    const done = await call("PUT", ["schemas", nameOf()], { body: body() });
+/** Create the form that registers a schema version or checks its compatibility. It starts from the version `base`, if given. */
+function registration(name, base = {}) {
+  const fields = {
+    type: new ChoiceField("Type", Object.entries(TYPES)),
+    message: new TextField("Message", { hint: "If the schema has several" }),
+    compatibility: new ChoiceField("Compatibility", [["", "unchanged (backward for a new schema)"], ...COMPATIBLE]),
+    schema: new TextAreaField("Schema", { rows: 12, required: true }),
+  };
+  const { type, message, compatibility, schema } = fields;
+  type.set(base.type ?? "avro");
+  message.set(base.message);
+  schema.set(indented(base.schema ?? ""));
+  const showMessage = () => {
+    message.element.hidden = type.value !== "proto";
+  };
+  type.control.addEventListener("change", showMessage);
+  showMessage();
+
+  const path = () => ["schemas", base.name ?? name.value];
+  const body = () => ({ ...filledValues(fields), ...(message.element.hidden && { message: undefined }) });
+  const element = form([fieldRow(name, type, message, compatibility), schema.element], "Register", async () => {
+    const done = await write("PUT", path(), { body: body() });
     notify(done.created ? `Registered ${done.name} version ${done.version}.` : `Already registered as version ${done.version}.`);
-    for (const warning of done.warnings ?? []) notify(warning, "failed");
-    if (location.hash === schemaUrl(done.name, done.version)) dispatchEvent(new Event("hashchange"));
-    else location.hash = schemaUrl(done.name, done.version);
+    location.hash = schemaUrl(done.name, done.version);
   });
   const outcome = element.querySelector(".outcome");
   const check = action(
     "Check",
     async () => {
       if (!element.reportValidity()) return;
-      const result = await call("POST", ["schemas", nameOf(), "check"], { body: body() });
-      const [kind, verdict] = result.compatible
-        ? ["done", "The schema is compatible."]
-        : ["failed", "The schema is incompatible:"];
-      const reasons = [...(result.reasons ?? []), ...(result.warnings ?? [])].map((item) => h("li", {}, item));
-      outcome.replaceChildren(h(`div.notice.${kind}`, {}, verdict, reasons.length ? h("ul", {}, reasons) : null));
+      const result = await post([...path(), "check"], { body: body() });
+      const reasons = h("ul", {}, (result.reasons ?? []).map((item) => h("li", {}, item)));
+      if (result.compatible) show(outcome, resultNotice("The schema is compatible."));
+      else show(outcome, h("div.notice.failed", {}, "The schema is incompatible:", reasons));
     },
     { where: outcome },
   );
@@ -83,46 +84,51 @@ function registration(nameOf, nameField, { type = "avro", schema = "", compatibi
   return element;
 }
 
-function formatJson(text) {
-  try {
-    return JSON.stringify(JSON.parse(text), null, 2);
-  } catch {
-    return text; // Protobuf
-  }
-}
-
-async function schemaView({ page, path: [name, version], signal }) {
-  const { versions, compatibility } = await get(["schemas", name, "versions"], { signal });
-  const latest = versions.at(-1).version;
-  const shown = await get(["schemas", name, "versions", version ?? String(latest)], { signal });
-  const tabs = versions.toReversed().map((item) => {
-    const current = item.version === shown.version ? "page" : null;
-    return h("a", { href: schemaUrl(name, item.version), "aria-current": current }, `Version ${item.version}`);
-  });
-  const outcome = h("div.outcome");
-  const remove = action(
-    "Delete schema",
-    async () => {
-      const lost = `${plural(versions.length, "version")} will be deleted. Decoding old values will need your own copy.`;
-      if (!(await askToConfirm(`Delete ${name}?`, lost, "Delete schema", { name }))) return;
-      await call("DELETE", ["schemas", name]);
-      notify(`${name} was deleted.`);
-      location.hash = "#/schemas";
-    },
-    { kind: "danger", where: outcome },
-  );
-  const another = registration(() => name, null, { type: shown.type, schema: shown.schema });
+function schemaView({ page, path: [name, version], signal }) {
+  const [about, tabs, text, another] = [h("div"), h("div.tabs"), h("div"), sheet("New version")];
+  let [versions, shown] = [[], null];
   page.append(
     h("p.breadcrumbs", {}, h("a", { href: "#/schemas" }, "Schemas"), " /"),
-    h("div.title", {}, h("h1", {}, name), h("details.sheet", {}, h("summary.button", {}, "New version"), another)),
-    properties([
-      ["Type", { avro: "Avro", proto: "Protobuf" }[shown.type]],
-      ["ID", shown.id],
-      ["Compatibility", compatibility],
-      shown.message && ["Message", shown.message],
-    ]),
-    h("div.tabs", {}, tabs),
-    valueView(formatJson(shown.schema)),
-    h("section.danger", {}, h("h2", {}, "Delete"), remove, outcome),
+    h("div.title", {}, h("h1", {}, name), another),
+    about,
+    tabs,
+    text,
   );
+  poll(5000, signal, async () => {
+    const listed = await get(["schemas", name, "versions"], { signal });
+    versions = listed.versions;
+    const wanted = version ?? String(versions.at(-1).version);
+    if (shown?.id !== versions.find((item) => String(item.version) === wanted)?.id || shown === null) {
+      const isFirst = shown === null;
+      shown = await get(["schemas", name, "versions", wanted], { signal });
+      show(text, valueView(shown.schema));
+      if (isFirst) page.append(deleteSection(name, () => versions));
+      if (isFirst || !another.open) another.replaceChildren(another.firstChild, registration(null, shown));
+    }
+    const tab = ({ version: number }) =>
+      h("a", { href: schemaUrl(name, number), "aria-current": number === shown.version ? "page" : null }, `Version ${number}`);
+    show(tabs, versions.toReversed().map(tab));
+    show(
+      about,
+      properties([
+        ["Type", TYPES[shown.type]],
+        ["ID", shown.id],
+        ["Compatibility", listed.compatibility],
+        shown.message && ["Message", shown.message],
+      ]),
+    );
+  });
+}
+
+function deleteSection(name, latestVersions) {
+  const outcome = h("div.outcome");
+  const remove = async () => {
+    const lost = `${plural(latestVersions().length, "version")} will be deleted. Decoding old values will need your own copy.`;
+    if (!(await askToConfirm(`Delete ${name}?`, lost, "Delete schema", { name }))) return;
+    await write("DELETE", ["schemas", name]);
+    notify(`${name} was deleted.`);
+    location.hash = "#/schemas";
+  };
+  const button = action("Delete schema", remove, { kind: "danger", where: outcome });
+  return h("section.danger", {}, h("h2", {}, "Delete"), button, outcome);
 }

@@ -1,8 +1,12 @@
 // Continuous query views: state, progress, pause and resume.
 
-import { call, get, poll } from "./api.js";
-import { count, dateTime, h, plural, show } from "./dom.js";
-import { action, askToConfirm, field, form, notify, properties, Table } from "./parts.js";
+import { action, askToConfirm, form, sheet } from "./actions.js";
+import { get, nullIfMissing, write } from "./api.js";
+import { count, dateTime, duration, h, plural, show, sum } from "./dom.js";
+import { fieldRow, TextField } from "./fields.js";
+import { notify } from "./notifications.js";
+import { properties, Table } from "./parts.js";
+import { poll } from "./polling.js";
 import { valueView } from "./values.js";
 
 export const streamsView = (route) => (route.path.length ? streamView(route) : listView(route));
@@ -16,14 +20,17 @@ const DROPPED = {
   without_key: "Missing key",
 };
 
-const badge = (state) => h("span.badge", { class: { running: "good", failed: "bad" }[state] }, state);
+function badge({ state, waits_for: obstacle }) {
+  if (state === "running" && obstacle) return h("span.badge.warn", {}, "waiting");
+  return h("span.badge", { class: { running: "good", failed: "bad" }[state] }, state);
+}
 
-async function listView({ page, signal }) {
+function listView({ page, signal }) {
   const table = new Table(
     [
       { title: "Query", kind: "wide", of: ({ stream }) => h("a", { href: `#/streams/${encodeURIComponent(stream)}` }, stream) },
-      { title: "State", of: ({ state }) => badge(state) },
-      { title: "Problem", kind: "wide", of: ({ problem }) => problem ?? "" },
+      { title: "State", of: badge },
+      { title: "Problem", kind: "wide", of: ({ problem, waits_for: obstacle }) => problem ?? obstacle ?? "" },
       { title: "Lag", kind: "number", of: ({ lag }) => count(lag), by: ({ lag }) => lag },
     ],
     { key: (input) => input.stream, empty: "No continuous queries yet. Choose New query to create one." },
@@ -33,27 +40,39 @@ async function listView({ page, signal }) {
     table.element,
     newTable(),
   );
-  await poll(2000, signal, async () => table.update((await get(["streams"], { signal })).streams));
+  poll(2000, signal, async () => table.update((await get(["streams"], { signal })).streams));
 }
 
 /** Create the form that starts a table of each key's latest record. The query is named after its namespace. */
 function newTable() {
-  const topic = h("input", { required: true, autocomplete: "off", spellcheck: "false" });
-  const namespace = h("input", { autocomplete: "off", spellcheck: "false" });
-  const fields = h("div.fields", {}, field("Topic", topic), field("KV namespace", namespace, "By default, the topic's name"));
+  const topic = new TextField("Topic", { required: true });
+  const namespace = new TextField("KV namespace", { hint: "By default, the topic's name" });
   const hint = h("p.quiet", {}, "The table holds the latest value of each record key. A tombstone deletes its key.");
-  const sheet = form([hint, fields], "Create", async () => {
-    const name = namespace.value || topic.value;
-    const body = { source: { topic: topic.value }, into: { kv: name, by_record_key: true } };
-    const response = await call("PUT", ["streams", name], { body });
-    for (const warning of response.warnings ?? []) notify(warning);
-    notify(response.created ? `${name} was started.` : `${name} already exists.`);
-    location.hash = `#/streams/${encodeURIComponent(name)}`;
+  const create = form([hint, fieldRow(topic, namespace)], "Create", () => {
+    const name = namespace.value ?? topic.value;
+    return startQuery(name, { source: { topic: topic.value }, into: { kv: name, by_record_key: true } });
   });
-  return h("details.sheet", {}, h("summary.button", {}, "New table"), sheet);
+  return sheet("New table", create);
 }
 
-async function streamView({ page, path: [name], signal }) {
+/** Create a continuous query, and open its page. */
+export async function startQuery(name, body) {
+  const { created } = await write("PUT", ["streams", name], { body });
+  notify(created ? `${name} was started.` : `${name} already exists.`);
+  location.hash = `#/streams/${encodeURIComponent(name)}`;
+}
+
+/** Return the number of records that were deleted before a query read them. */
+async function countLost({ inputs }, signal) {
+  const lostIn = async ([topic, read]) => {
+    const info = await get(["broker", "topics", topic], { signal }).catch(nullIfMissing);
+    const start = ({ partition }) => info?.partitions[partition]?.log_start_offset ?? 0;
+    return sum(read, (input) => Math.max(0, start(input) - input.next_offset));
+  };
+  return sum(await Promise.all([...Map.groupBy(inputs, ({ topic }) => topic)].map(lostIn)), Number);
+}
+
+function streamView({ page, path: [name], signal }) {
   const [head, definition, buttons, outcome] = [h("div"), h("div"), h("div.buttons"), h("div.outcome")];
   const inputs = new Table(
     [
@@ -64,24 +83,25 @@ async function streamView({ page, path: [name], signal }) {
     ],
     { key: (input) => `${input.topic} ${input.partition}` },
   );
-  const change = (verb, text, query) =>
-    action(
-      text,
-      async () => {
-        await call("POST", ["streams", name, verb], { query });
-        await load();
-      },
-      { where: outcome },
-    );
-  const [pause, resume] = [change("pause", "Pause"), change("resume", "Resume")];
-  const skip = change("resume", "Resume and skip lost records", { skip_lost: 1 });
+  const control = (verb, query) => write("POST", ["streams", name, verb], { query });
+  const pause = action("Pause", () => control("pause"), { where: outcome });
+  const resume = action("Resume", () => control("resume"), { where: outcome });
+  let lost = 0;
+  const skipLost = async () => {
+    const consequence =
+      "They were deleted before the query read them, so its results will lack them for good. " +
+      "Until it is next paused or fails, it also skips any records that it loses later.";
+    if (!(await askToConfirm(`Skip ${plural(lost, "lost record")}?`, consequence, "Skip"))) return;
+    await control("resume", { skip_lost: 1 });
+  };
+  const skip = action("Resume and skip lost records", skipLost, { kind: "danger", where: outcome });
   const remove = action(
     "Delete",
     async () => {
       const { records_in: read } = await get(["streams", name], { signal });
-      const lost = `The query and its state, built from ${plural(read, "record")}, will be deleted. Its output is kept.`;
-      if (!(await askToConfirm(`Delete ${name}?`, lost, "Delete"))) return;
-      await call("DELETE", ["streams", name]);
+      const consequence = `The query and its state, built from ${plural(read, "record")}, will be deleted. Its output is kept.`;
+      if (!(await askToConfirm(`Delete ${name}?`, consequence, "Delete"))) return;
+      await write("DELETE", ["streams", name]);
       notify(`${name} was deleted.`);
       location.hash = "#/streams";
     },
@@ -89,10 +109,11 @@ async function streamView({ page, path: [name], signal }) {
   );
   const load = async () => {
     const info = await get(["streams", name], { signal, exact: true });
+    lost = info.state === "running" ? 0 : await countLost(info, signal);
     inputs.update(info.inputs);
     show(head, progress(info));
     show(definition, h("h2", {}, "Definition"), valueView(JSON.stringify(info.definition)));
-    show(buttons, ...(info.state === "running" ? [pause] : info.state === "failed" ? [resume, skip] : [resume]), remove);
+    show(buttons, info.state === "running" ? pause : resume, lost > 0 && skip, remove);
   };
   page.append(
     h("p.breadcrumbs", {}, h("a", { href: "#/streams" }, "Continuous queries"), " /"),
@@ -103,7 +124,7 @@ async function streamView({ page, path: [name], signal }) {
     inputs.element,
     definition,
   );
-  await poll(2000, signal, load);
+  poll(2000, signal, load);
 }
 
 function progress(info) {
@@ -114,7 +135,7 @@ function progress(info) {
   const topicLink = (topic) => h("a", { href: `#/topics/${encodeURIComponent(topic)}` }, topic);
   return [
     properties([
-      ["State", badge(info.state)],
+      ["State", badge(info)],
       into.by_record_key && ["Keeps", "The latest record of each key"],
       ["Lag", plural(info.lag, "record")],
       ["Records in", plural(info.records_in, "record")],
@@ -123,7 +144,7 @@ function progress(info) {
       into.late && ["Topic for late records", topicLink(into.late)],
       table && ["Output KV namespace", h("a", { href: `#/keys/${encodeURIComponent(table)}` }, table)],
       info.watermark_ms !== null && ["Watermark", dateTime(info.watermark_ms, { exact: true })],
-      maxAhead !== null && ["Ignores times ahead by more than", `${count(maxAhead)} ms`],
+      maxAhead !== null && ["Times that close no window", `Over ${duration(maxAhead)} ahead`],
       info.definition.future_times && ["Future times", "Close windows"],
       info.stepped_at_ms > 0 && ["Last step", dateTime(info.stepped_at_ms)],
       ...Object.entries(dropped)

@@ -1,9 +1,10 @@
 // The form "Find a job". A queue lists no job that has succeeded, so only its id leads to its page.
 
+import { form } from "./actions.js";
 import { get } from "./api.js";
 import { h, show } from "./dom.js";
+import { field } from "./fields.js";
 import { jobUrl } from "./location.js";
-import { field, form } from "./parts.js";
 import { parseJobId, parseObject, readKey } from "./task_store.js";
 
 const RECORD_ID = /^[0-9a-f]{24}$/;
@@ -14,7 +15,7 @@ const OTHER_JOB = "The job at this position has another id. The id is mistyped, 
 
 export function findJobForm(application, signal) {
   const input = h("input", { required: true, placeholder: "default:0:17" });
-  return form(h("div.fields", {}, field("Result id", input)), "Open job", async (_, outcome) => {
+  return form(h("div.fields", {}, field("Result id", input)), "Open job", async (outcome) => {
     const id = input.value.trim();
     const lacksPosition = RECORD_ID.test(id) || STEP_ID.test(id);
     const job = lacksPosition ? await lookUp(application, id, signal) : parseJobId(application, id);

@@ -4,7 +4,7 @@ import { get, listAll, nullIfMissing } from "./api.js";
 import { findProblems, hasNoWorker, workersHaveStopped } from "./task_problems.js";
 import { currentRuns, PAGE, queuePath, readSample, readUnfinishedSamples } from "./task_samples.js";
 import { isUnknownTask, noFigures, readStatistics } from "./task_statistics.js";
-import { declaredTasks, periodicTask, taskQueue, recognise } from "./task_store.js";
+import { declaredTasks, periodicTask, recognise, taskQueue } from "./task_store.js";
 
 const REREAD_MS = 60_000;
 const BACKLOG_STATES = ["waiting", "retrying", "delayed"];

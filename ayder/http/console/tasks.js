@@ -1,10 +1,11 @@
 // Task view: for each application, its problems, a chart of the day, and its tasks, backlog, dead jobs, queues and workers.
 
-import { poll } from "./api.js";
+import { action } from "./actions.js";
 import { ago, count, h, keyText, lagText, plural, show } from "./dom.js";
 import { applyAction, firstLine, stateBadge, STATES } from "./jobs.js";
 import { applicationUrl, jobUrl } from "./location.js";
-import { action, errorNotice, filterField, problemCount, Table } from "./parts.js";
+import { errorNotice, filterField, problemCount, Table } from "./parts.js";
+import { poll } from "./polling.js";
 import { deadBadge, limitedBadge, pausedBadge, stateCount } from "./queues.js";
 import { ruleText } from "./schedules.js";
 import { dayChart } from "./task_chart.js";
@@ -20,12 +21,12 @@ const SHOWN_APPLICATIONS = 5;
 const SHOWN_ROWS = 500;
 const FIGURES_NOTE = "Workers store these figures about every 10 seconds, so one that is killed loses its latest attempts.";
 
-export async function tasksView({ page, path: [chosen], signal }) {
+export function tasksView({ page, path: [chosen], signal }) {
   const sections = new Map();
   const [tabs, content] = [h("div"), h("div")];
   const filter = filterField("Filter tasks", () => sections.forEach((section) => section.draw()));
   page.append(h("div.title", {}, h("h1", {}, "Tasks"), h("div.tools", {}, filter.element)), tabs, content);
-  await poll(5000, signal, async () => {
+  poll(5000, signal, async () => {
     const all = await listApplications(signal);
     const wanted = all.filter(({ name }) => chosen === undefined || name === chosen);
     const shown = wanted.slice(0, SHOWN_APPLICATIONS);
@@ -53,7 +54,6 @@ function noApplication() {
 
 class ApplicationSection {
   #status = null;
-  #latestRequest = 0;
 
   constructor(name, filter, signal) {
     Object.assign(this, { name, filter, signal });
@@ -86,11 +86,7 @@ class ApplicationSection {
   }
 
   async load(application) {
-    this.application = application;
-    const request = ++this.#latestRequest;
-    const status = await readStatus(application, this.#status, this.signal);
-    if (request !== this.#latestRequest) return;
-    this.#status = status;
+    this.#status = await readStatus(application, this.#status, this.signal);
     this.draw();
   }
 
@@ -128,8 +124,7 @@ class ApplicationSection {
     const { queue, task, jobs } = this.#status.deadGroups.find((group) => group.key === key);
     const question = `Redrive ${plural(jobs.length, "job")}${task ? ` of ${keyText(task)}` : ""}?`;
     const consequence = `Each goes back to ${queue.topic}, and runs again with new attempts.`;
-    if (!(await applyAction("redrive", "Redrive", queuePath(queue), jobs, this.outcome, { question, consequence }))) return;
-    await this.load(this.application);
+    await applyAction("redrive", "Redrive", queuePath(queue), jobs, this.outcome, { question, consequence });
   }
 }
 

@@ -1,44 +1,64 @@
 // Form that sets the schema, version and encoding used to validate a topic's values.
 
-import { call, get } from "./api.js";
-import { h } from "./dom.js";
-import { dropdown, field, form, notify } from "./parts.js";
+import { get, nullIfForbidden, write } from "./api.js";
+import { h, show } from "./dom.js";
+import { EditForm } from "./edit_form.js";
+import { ChoiceField, fieldRow, NumberField, withoutNulls } from "./fields.js";
+import { poll } from "./polling.js";
 
 const MAX_SCHEMAS = 1000;
-const FORMATS = [
-  ["json none", "JSON"],
-  ["binary none", "binary"],
-  ["json confluent", "JSON with a schema ID prefix"],
-  ["binary confluent", "binary with a schema ID prefix"],
+const ENCODINGS = [
+  ["", "default"],
+  ["plain-json", "plain-json: Avro, with ordinary values"],
+  ["avro-json", "avro-json: Avro's own JSON encoding"],
+  ["json", "json: Protobuf, or an older Avro topic"],
+  ["binary", "binary"],
+];
+const FRAMINGS = [
+  ["none", "none"],
+  ["confluent", "confluent: a schema ID prefix"],
 ];
 
-/** Create the form. `current` is the topic's schema setting, or undefined if it has none. */
-export async function topicSchema(topic, current, signal) {
-  const title = h("h2", {}, "Schema");
-  const { schemas } = await get(["schemas"], { query: { limit: MAX_SCHEMAS }, signal });
-  const names = [...new Set([...(current ? [current.name] : []), ...schemas.map(({ name }) => name)])];
-  if (!names.length) {
-    const register = h("a", { href: "#/schemas" }, "Register a schema");
-    return h("section", {}, title, h("p", {}, "Values are not validated. ", register, " to validate them."));
-  }
-  const name = dropdown([["", "none (accept any value)"], ...names.map((item) => [item, item])], current?.name ?? "");
-  const version = h("input", { type: "number", min: 1, placeholder: "latest", value: current?.version });
-  const format = dropdown(FORMATS, `${current?.encoding ?? "json"} ${current?.framing ?? "none"}`);
-  const details = [field("Version", version), field("Value format", format)];
-  const choose = () => {
-    for (const item of details) item.hidden = !name.value;
+const valuesOf = ({ schema }) => ({ name: null, version: null, encoding: null, framing: "none", ...schema });
+
+export function schemaForm(topic, signal) {
+  const fields = {
+    name: new ChoiceField("Validate with", [["", "none (accept any value)"]]),
+    version: new NumberField("Version", { min: 1, placeholder: "latest" }),
+    encoding: new ChoiceField("Encoding", ENCODINGS),
+    framing: new ChoiceField("Framing", FRAMINGS),
   };
-  name.addEventListener("change", choose);
-  choose();
-  const hint = h("p.quiet", {}, "New values that do not match the schema are rejected. Existing records are not affected.");
-  const parts = [title, hint, h("div.fields", {}, field("Validate with", name), details)];
-  return form(parts, "Set schema", async () => {
-    const path = ["broker", "topics", topic, "schema"];
-    const [encoding, framing] = format.value.split(" ");
-    if (name.value) {
-      await call("PUT", path, { body: { name: name.value, version: Number(version.value) || undefined, encoding, framing } });
-    } else await call("DELETE", path);
-    notify(name.value ? `Values are now validated against ${name.value}.` : "Schema validation is off.");
-    dispatchEvent(new Event("hashchange")); // reload the view, whose header shows the schema
+  const { name, ...details } = fields;
+  const showDetails = () => {
+    for (const { element } of Object.values(details)) element.hidden = !name.value;
+  };
+  name.control.addEventListener("change", showDetails);
+  const register = h("a", { href: "#/schemas" }, "Register a schema");
+  const effect = "New values that do not match it are rejected. Existing records are not affected.";
+  const hint = h("p.quiet", {}, register, " to choose it here. ", effect);
+  const problem = h("div");
+  const path = [...topic.path, "schema"];
+  const editor = new EditForm([h("h2", {}, "Schema"), hint, problem, fieldRow(Object.values(fields))], "Set schema", {
+    fields,
+    read: async () => valuesOf(await topic.read()),
+    save: async (changes, current) => {
+      const body = withoutNulls({ ...current, ...changes });
+      if (body.name) {
+        await write("PUT", path, { body });
+        return `Values are now validated against ${body.name}.`;
+      }
+      await write("DELETE", path);
+      return "Schema validation is off.";
+    },
   });
+  topic.follow((info) => {
+    editor.refresh(valuesOf(info));
+    showDetails();
+  });
+  poll(5000, signal, async () => {
+    const listed = await get(["schemas"], { query: { limit: MAX_SCHEMAS }, signal }).catch(nullIfForbidden);
+    name.addOptions(listed?.schemas.map((schema) => schema.name) ?? []);
+    show(problem, !listed && h("p.quiet", {}, "Listing the schemas needs the scope ", h("code", {}, "schemas:read"), "."));
+  });
+  return editor.element;
 }

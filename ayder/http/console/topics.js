@@ -1,29 +1,28 @@
 // Topic views: the topic list, and one topic with its records, partitions, groups and settings.
 
-import { call, get, poll } from "./api.js";
+import { form, sheet } from "./actions.js";
+import { get, write } from "./api.js";
 import { followerNote } from "./cluster.js";
-import { bytes, count, h, plural, short, show, sum } from "./dom.js";
-import { groupsOfTopic } from "./groups.js";
+import { bytes, count, h, plural, short, show } from "./dom.js";
+import { ChoiceField, fieldRow, filledValues, NumberField, TextField } from "./fields.js";
+import { topicGroupsView } from "./groups.js";
 import { topicUrl } from "./location.js";
-import {
-  action,
-  askToConfirm,
-  dropdown,
-  errorNotice,
-  field,
-  filterField,
-  form,
-  notify,
-  pageLinks,
-  properties,
-  Table,
-} from "./parts.js";
-import { produceForm } from "./produce.js";
+import { notify, warn } from "./notifications.js";
+import { filterField, pageLinks, properties, Table } from "./parts.js";
+import { poll } from "./polling.js";
+import { produceView } from "./produce.js";
 import { recordsView } from "./records.js";
-import { retentionFields, retentionForm, retentionText } from "./retention.js";
-import { topicSchema } from "./topic_schema.js";
+import { retentionFields, retentionText, topicRetentionText } from "./retention.js";
+import { settingsView } from "./topic_settings.js";
+import { bytesIn, recordsIn, WatchedTopic } from "./watched_topic.js";
 
 const PAGE = 1000;
+const NAME_PATTERN = "[A-Za-z0-9_][A-Za-z0-9._:\\-]{0,127}";
+const STORAGE = [
+  ["", "default"],
+  ["sealed", "sealed: on disk"],
+  ["rocket", "rocket: in memory only"],
+];
 
 export function topicsView(route) {
   const { path } = route;
@@ -40,7 +39,7 @@ const nameOf = ({ topic, storage, priorities }) => [
 ];
 
 // -- topic list --------------------------------------------------------------------------------------------------------
-async function listView({ page, query, signal, monitor }) {
+function listView({ page, query, signal, monitor }) {
   const rate = (topic, name) => monitor.reading?.rate(`ayder_topic_${name}_total`, { topic }) ?? null;
   const number = (title, by, format = count) => ({ title, kind: "number", of: (item) => format(by(item)), by });
   const table = new Table(
@@ -67,7 +66,7 @@ async function listView({ page, query, signal, monitor }) {
   page.append(h("div.title", {}, h("h1", {}, "Topics"), h("div.tools", {}, filter.element), newTopic()), table.element, more);
   page.append(followerNote(monitor, signal, "the rates of reads and of rocket topics"));
   monitor.follow(signal, update);
-  await poll(5000, signal, async () => {
+  poll(5000, signal, async () => {
     const listed = await get(["broker", "topics"], { query: { limit: PAGE, after, sizes: 1 }, signal });
     topics = listed.topics;
     update();
@@ -76,51 +75,33 @@ async function listView({ page, query, signal, monitor }) {
 }
 
 function newTopic() {
-  const name = h("input", {
-    required: true,
-    pattern: "[A-Za-z0-9_][A-Za-z0-9._:\\-]{0,127}",
-    autocomplete: "off",
-    spellcheck: "false",
-    title: "Letters, digits and . _ - :",
-  });
-  const partitions = h("input", { type: "number", min: 1, max: 1024, placeholder: "default" });
-  const priorities = h("input", { type: "number", min: 2, max: 16, placeholder: "none" });
-  const storage = dropdown(
-    [
-      ["sealed", "sealed: on disk"],
-      ["rocket", "rocket: in memory only"],
-    ],
-    "sealed",
-  );
-  const [age, size] = retentionFields("default");
-  const parts = [
-    h(
-      "div.fields",
-      {},
-      field("Name", name),
-      field("Partitions", partitions),
-      field("Priorities", priorities, "Instead of partitions"),
-    ),
-    h("div.fields", {}, field("Storage", storage), age.field, size.field),
-  ];
-  const sheet = form(parts, "Create topic", async () => {
-    const body = { name: name.value, storage: storage.value, retention: { ttl_ms: age.value(), max_bytes: size.value() } };
-    if (partitions.value) body.partitions = Number(partitions.value);
-    if (priorities.value) body.priorities = Number(priorities.value);
-    const done = await call("POST", ["broker", "topics"], { body });
+  const fields = {
+    name: new TextField("Name", { required: true, pattern: NAME_PATTERN, title: "Letters, digits and . _ - :" }),
+    partitions: new NumberField("Partitions", { min: 1, max: 1024, placeholder: "default" }),
+    priorities: new NumberField("Priorities", { min: 2, max: 16, placeholder: "none", hint: "Instead of partitions" }),
+    storage: new ChoiceField("Storage", STORAGE),
+  };
+  const limits = retentionFields("default");
+  const parts = [fieldRow(fields.name, fields.partitions, fields.priorities), fieldRow(fields.storage, Object.values(limits))];
+  const create = form(parts, "Create topic", async () => {
+    const body = filledValues(fields);
+    const retention = filledValues(limits);
+    if (Object.keys(retention).length) body.retention = retention;
+    const done = await write("POST", ["broker", "topics"], { body });
     const layout = done.priorities ? `${done.priorities} priorities` : plural(done.partitions, "partition");
-    notify(done.created ? `Created ${name.value} with ${layout}.` : `${name.value} already exists, and keeps its settings.`);
-    location.hash = topicUrl(name.value);
+    if (!done.created) warn("nothing was created, and it keeps its settings");
+    notify(done.created ? `Created ${body.name} with ${layout}.` : `${body.name} already exists.`);
+    location.hash = topicUrl(body.name);
   });
-  return h("details.sheet", {}, h("summary.button", {}, "New topic"), sheet);
+  return sheet("New topic", create);
 }
 
 // -- one topic ---------------------------------------------------------------------------------------------------------
 const TABS = {
   records: ["Records", recordsView],
   partitions: ["Partitions", partitionsView],
-  groups: ["Groups", groupsOfTopic],
-  produce: ["Produce", produceForm],
+  groups: ["Groups", topicGroupsView],
+  produce: ["Produce", produceView],
   settings: ["Settings", settingsView],
 };
 
@@ -143,28 +124,18 @@ async function topicView(route) {
     h("div.tabs", {}, links, queryLink),
     content,
   );
-  const info = await get(["broker", "topics", topic], { signal });
-  show(head, summary(info));
+  const watched = await WatchedTopic.open(topic, signal);
+  watched.follow((info) => show(head, summary(info)));
   const [, view] = TABS[Object.hasOwn(TABS, tab) ? tab : "records"];
-  let latest = info;
-  poll(2000, signal, async () => {
-    latest = await get(["broker", "topics", topic], { signal });
-    show(head, summary(latest));
-  }).catch((error) => {
-    if (!signal.aborted) show(head, errorNotice(error));
-  });
-  await view({ ...route, page: content, topic, info, latestInfo: () => latest });
+  await view({ ...route, page: content, topic: watched });
 }
-
-const recordsIn = (info) => sum(info.partitions, (item) => item.high_watermark - item.log_start_offset);
-const bytesIn = (info) => sum(info.partitions, (item) => item.bytes);
 
 function summary(info) {
   return properties([
     [info.priorities ? "Priorities" : "Partitions", count(info.partition_count)],
     ["Records", count(recordsIn(info))],
     ["Size", bytes(bytesIn(info))],
-    ["Retention", retentionText(info.partitions[0].retention)],
+    ["Retention", topicRetentionText(info)],
     ["Storage", info.storage === "rocket" ? h("span.badge.rocket", {}, "rocket: in memory") : "on disk"],
     info.write_mode && ["Write mode", info.write_mode],
     info.schema && [
@@ -176,13 +147,13 @@ function summary(info) {
   ]);
 }
 
-async function partitionsView({ page, topic, info, signal }) {
+function partitionsView({ page, topic }) {
   const table = new Table(
     [
       {
-        title: info.priorities ? "Priority" : "Partition",
+        title: topic.info.priorities ? "Priority" : "Partition",
         kind: "number",
-        of: ({ partition }) => h("a", { href: `${topicUrl(topic)}?partition=${partition}` }, partition),
+        of: ({ partition }) => h("a", { href: `${topicUrl(topic.name)}?partition=${partition}` }, partition),
       },
       { title: "First offset", kind: "number", of: (item) => count(item.log_start_offset), by: (item) => item.log_start_offset },
       { title: "Next offset", kind: "number", of: (item) => count(item.high_watermark), by: (item) => item.high_watermark },
@@ -193,43 +164,5 @@ async function partitionsView({ page, topic, info, signal }) {
     { key: (item) => item.partition },
   );
   page.append(table.element);
-  await poll(2000, signal, async () => table.update((await get(["broker", "topics", topic], { signal })).partitions));
-}
-
-function partitionsForm(topic, info) {
-  if (info.priorities) {
-    const fixed = `This topic has one partition for each of its ${info.priorities} priorities. Their number cannot be changed.`;
-    return h("section", {}, h("h2", {}, "Partitions"), h("p", {}, fixed));
-  }
-  const minimum = info.partition_count;
-  const number = h("input", { type: "number", min: minimum, max: 1024, value: minimum, required: true });
-  const moves = h("p", {}, "Partitions can be added but not removed. Adding them can change which partition a key maps to.");
-  const parts = [h("h2", {}, "Partitions"), moves, field("Number of partitions", number)];
-  return form(parts, "Set partitions", async () => {
-    const done = await call("PUT", ["broker", "topics", topic], { body: { partitions: Number(number.value) } });
-    notify(`${topic} ${done.changed ? "now" : "already"} has ${plural(done.partitions, "partition")}.`);
-  });
-}
-
-async function settingsView({ page, topic, info, latestInfo, signal }) {
-  const outcome = h("div.outcome");
-  const remove = action(
-    "Delete topic",
-    async () => {
-      const current = latestInfo();
-      const amount = `${plural(recordsIn(current), "record")} (${bytes(bytesIn(current))})`;
-      const lost = `${amount} will be deleted, with the topic's queues, committed offsets and idempotency keys.`;
-      if (!(await askToConfirm(`Delete ${topic}?`, lost, "Delete topic", { name: topic }))) return;
-      await call("DELETE", ["broker", "topics", topic]);
-      notify(`${topic} was deleted.`);
-      location.hash = "#/topics";
-    },
-    { kind: "danger", where: outcome },
-  );
-  page.append(
-    retentionForm(topic, info.partitions[0].retention, signal),
-    partitionsForm(topic, info),
-    await topicSchema(topic, info.schema, signal).catch(errorNotice),
-    h("section.danger", {}, h("h2", {}, "Delete"), h("p", {}, "Deleting a topic cannot be undone."), remove, outcome),
-  );
+  topic.follow((info) => table.update(info.partitions));
 }

@@ -92,6 +92,9 @@ function formatJson(text, render) {
   return parts;
 }
 
+/** Indent `text` if it is JSON, without changing any of its values. */
+export const indented = (text) => (isJson(text) ? formatJson(text, (token) => token).join("") : text);
+
 const highlighted = (token, next) => h(`span.${kindOf(token, next)}`, {}, token);
 
 function kindOf(token, next) {
@@ -120,7 +123,7 @@ export function valueView(text, content = null) {
   if (text === null) return h("pre.value.binary", { tabindex: 0 }, dump(content));
   if (text === "") return h("p.quiet", {}, "The value is empty.");
   if (text.length > MAX_FORMATTED || !isJson(text)) return longText(text);
-  const plain = formatJson(text, (token) => token).join("");
+  const plain = indented(text);
   return plain.length > MAX_HIGHLIGHTED ? longText(plain) : h("pre.value", { tabindex: 0 }, formatJson(text, highlighted));
 }
 

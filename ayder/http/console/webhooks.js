@@ -1,9 +1,10 @@
 // Webhook view: inbound hooks with their counts, and outbound hooks with the state of their receivers.
 
-import { get, poll } from "./api.js";
+import { get } from "./api.js";
 import { count, h, show } from "./dom.js";
 import { queueUrl, topicLink } from "./location.js";
 import { Table } from "./parts.js";
+import { poll } from "./polling.js";
 
 const LEVELS = { active: "good", retrying: "warn", down: "bad", gone: "bad", error: "bad" };
 
@@ -14,7 +15,7 @@ const rejections = ({ rejected }) =>
     .map(([reason, total]) => `${count(total)} ${reason}`)
     .join(", ") || "0";
 
-export async function webhooksView({ page, signal }) {
+export function webhooksView({ page, signal }) {
   const inbound = new Table(
     [
       { title: "Path", kind: "wide", of: ({ name }) => `/hooks/${name}`, by: ({ name }) => name },
@@ -43,7 +44,7 @@ export async function webhooksView({ page, signal }) {
   );
   const note = h("p.quiet");
   page.append(h("h1", {}, "Webhooks"), h("h2", {}, "Inbound"), inbound.element, h("h2", {}, "Outbound"), outbound.element, note);
-  await poll(2000, signal, async () => {
+  poll(2000, signal, async () => {
     const status = await get(["broker", "webhooks"], { signal });
     inbound.update(status.in);
     outbound.update(status.out);

@@ -67,4 +67,5 @@ def test_a_groups_dead_letter_is_listed_and_redriven(browser, node):
     browser.see("KeyError: price")
     browser.fill("Reason prefix", "KeyError")
     browser.click("form button", "Redrive")
+    browser.click("dialog button", "Redrive")
     browser.see("1 record sent back to the queue.")

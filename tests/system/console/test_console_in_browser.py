@@ -58,7 +58,7 @@ def test_a_topic_can_be_created_produced_to_resized_and_deleted(browser: Browser
     browser.click(".tabs a", "Settings")
     browser.fill("Number of partitions", "3")
     browser.press("Enter")
-    browser.see("orders now has 3 partitions.")
+    browser.see("orders now has 3 partitions, but records with a key may now go")
     browser.click("button", "Delete topic")
     browser.until("document.querySelector('dialog button.danger').disabled")
     browser.type("orders")
@@ -114,13 +114,17 @@ def test_kv_edits_use_compare_and_set(browser: Browser, node: Node) -> None:
     browser.see("limits/daily was saved.")
     browser.see(f"Version\n{first + 1}")
     assert node.call("GET", "/kv/app/limits/daily") == {"value": "MTE=", "cas": first + 1}
-    node.call("PUT", "/kv/app/limits%2Fdaily", b"12")
     browser.fill("Value", "13")
+    node.call("PUT", "/kv/app/limits%2Fdaily", b"12")
     browser.click("button", "Save")
-    browser.see("cas_mismatch")
+    browser.see("Value is now:\n\n12")
+    browser.click("dialog button", "Cancel")
     assert node.call("GET", "/kv/app/limits/daily") == {"value": "MTI=", "cas": first + 2}
-    browser.click("button", "Reload")
-    browser.until("document.querySelector('textarea').value === '12'")
+    assert browser.evaluate("document.querySelector('textarea').value") == "13"
+    browser.click("button", "Save")
+    browser.click("dialog button", "Overwrite")
+    browser.see(f"Version\n{first + 3}")
+    assert node.call("GET", "/kv/app/limits/daily")["value"] == "MTM="
     browser.click("button", "Delete key")
     browser.press("Escape")
     browser.click("button", "Delete key")
@@ -136,12 +140,10 @@ def test_the_editor_preserves_unedited_bytes(browser: Browser, node: Node) -> No
     go(browser, "#/keys/editor/settings")
     field = "document.querySelector('textarea')"
     browser.until(f"{field}?.value.includes('weekly = 70')")
-    for edit, expected in (("", saved), (".replace('10', '11\\nhourly = 1')", saved.replace(b"10", b"11\r\nhourly = 1"))):
-        browser.evaluate(f"{field}.value = {field}.value{edit}")
-        version = node.call("GET", "/kv/editor/settings")["cas"]
-        browser.click("button", "Save")
-        browser.see(f"Version\n{version + 1}")
-        assert base64.b64decode(node.call("GET", "/kv/editor/settings")["value"]) == expected
+    browser.evaluate(f"{field}.value = {field}.value.replace('10', '11\\nhourly = 1')")
+    browser.click("button", "Save")
+    browser.see("settings was saved.")
+    assert base64.b64decode(node.call("GET", "/kv/editor/settings")["value"]) == saved.replace(b"10", b"11\r\nhourly = 1")
 
 
 def test_a_query_runs_once_and_continuously(browser: Browser, node: Node) -> None:
@@ -285,39 +287,47 @@ def test_rates_and_quantiles_match_prometheus(browser: Browser, node: Node) -> N
     assert computed == [146, (40 + 6) / 2, 20, None, pytest.approx(0.15)]  # counter b was reset, so it grew by 6
 
 
-def test_polling_reports_transient_errors_and_continues(browser: Browser, node: Node) -> None:
+def test_polling_reports_errors_and_ends_at_one_that_is_permanent(browser: Browser, node: Node) -> None:
     sign_in(browser, node)
     result = browser.evaluate("""(async () => {
-      const { ApiError, poll } = await import("./api.js");
-      const [leave, statuses] = [new AbortController(), []];
-      leave.signal.addEventListener("retry", ({ detail }) => statuses.push(detail && detail.status));
-      const answers = [null, 503, 0, null, null, 404];
-      const task = async () => {
-        const status = answers.shift();
-        if (status !== null) throw new ApiError(status, { message: "no" });
-      };
-      await poll(0, leave.signal, task).catch((error) => statuses.push(`ended by ${error.status}`));
-      return statuses;
+      const { ApiError } = await import("./api.js");
+      const { onPollingChange, poll, pollingProblems } = await import("./polling.js");
+      const [leave, reports] = [new AbortController(), []];
+      const answers = [null, 503, 0, 404, null, null, 403, 500];
+      await new Promise((resolve) => {
+        onPollingChange(() => {
+          const problem = pollingProblems().find(({ error }) => error?.message === "no");
+          reports.push(problem?.error.status ?? null);
+          if (problem && !problem.isRetrying) resolve();
+        }, leave.signal);
+        poll(0, leave.signal, async () => {
+          const status = answers.shift();
+          if (status !== null) throw new ApiError(status, { message: "no" });
+        });
+      });
+      leave.abort();
+      const changes = reports.filter((status, at) => status !== (reports[at - 1] ?? null));
+      return [changes.slice(0, 5), answers];
     })()""")
-    assert result == [503, 0, None, "ended by 404"]
+    assert result == [[503, 0, 404, None, 403], [500]]
 
 
 def test_polling_pauses_while_the_tab_is_hidden(browser: Browser, node: Node) -> None:
     sign_in(browser, node)
-    counted = browser.evaluate("""(async () => {
-      const { poll } = await import("./api.js");
+    steps_while_hidden = browser.evaluate("""(async () => {
+      const { repeat } = await import("./polling.js");
       const turn = () => new Promise((resolve) => setTimeout(resolve));
-      let hidden = true;
+      let [hidden, steps] = [true, 0];
       Object.defineProperty(document, "hidden", { get: () => hidden });
       const leave = new AbortController();
-      const counts = [0];
-      const running = poll(0, leave.signal, async () => { counts[0] += 1; }).catch(() => "ended");
-      await turn(); await turn(); await turn();
-      counts.push(counts[0]);
+      const running = repeat(0, leave.signal, async () => { steps += 1; });
+      for (let turns = 0; turns < 10; turns += 1) await turn();
+      const whileHidden = steps;
       hidden = false;
       document.dispatchEvent(new Event("visibilitychange"));
-      while (counts[0] < 3) await turn();
+      while (steps < 3) await turn();
       leave.abort();
-      return [counts[1], await running];
+      await running;
+      return whileHidden;
     })()""")
-    assert counted == [0, "ended"]
+    assert steps_while_hidden == 1

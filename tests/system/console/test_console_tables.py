@@ -42,6 +42,6 @@ def test_a_query_is_created_with_a_limit_on_future_times_and_a_late_topic(browse
     browser.click("label.switch", "Dry run")
     browser.fill("Name", "minutes")
     browser.press("Enter")
-    browser.see("Ignores times ahead by more than")
+    browser.see("Times that close no window")
     definition = node.call("GET", "/streams/minutes")["definition"]
     assert (definition["max_ahead_ms"], definition["future_times"], definition["into"]["late"]) == (0, True, "gauges.late")

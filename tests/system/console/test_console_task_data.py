@@ -230,6 +230,7 @@ def test_a_queue_lists_and_redrives_the_jobs_of_one_task(browser, node, deploy):
     browser.see("0 : 301")
     assert "mail.all" not in browser.text()
     browser.click("button.primary", "Redrive")
+    browser.click("dialog button", "Redrive")
     browser.see("2 records sent back")
     assert node.call("GET", "/broker/queue/filtered.default/workers")["dead_letters"] == 300
 
