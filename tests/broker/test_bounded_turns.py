@@ -17,8 +17,8 @@ from ayder.broker.state import groups
 from ayder.broker.state.in_flight import ROW_GROUP_RECORDS, InFlightRecords
 from ayder.broker.state.queues import Queue
 from ayder.broker.state.topics import TopicCatalogue
-from ayder.http.handlers.erase import _with_downstream_topics
 from ayder.model.commands import QueueLimits, QueueSettings
+from ayder.streams.erasing.routes import Routes
 from tests.http.handlers.queues.queue_requests import QUEUE, create, finish_all, send
 from tests.support.in_process import running
 from tests.support.waiting import until
@@ -181,5 +181,5 @@ async def test_many_dead_letter_topics_cause_no_search_for_each(calls_of):
         await until(prunings.total)
         await client.get("/broker/queues")
         assert (prunings.total(), len(index._partitions)) == (1, indexed * 4 // 5)
-        assert len(_with_downstream_topics(client.node, [client.node.broker.topic("t").topic_id])) == 6
-        assert searches.total() == 2
+        assert len(Routes(client.node.broker.state).downstream([client.node.broker.topic("t").topic_id])) == 6
+        assert not searches

@@ -46,7 +46,7 @@ class LockNode(FakeCluster):
         """Do the lock's background work, and return whether it would cancel an async block."""
         self._block_ends_at = self.now + ttls * self.ttl
         try:
-            return self.run(self.lock.work())
+            return self.run(self.lock._latest.work())
         except TimeoutError:
             return False
 

@@ -90,7 +90,8 @@ def test_members_on_a_network_need_certificates_and_should_have_tokens() -> None
     assert (config.http.host, config.http.port) == ("a.example", 7001)
     assert config.auth.tokens == ()
     assert "each node generates its own token" in config.warnings[0]
-    assert load_config(of_cluster(nodes) | FILES, {"RF_BEARER_TOKENS": "x"}, None).warnings == ()
+    (warning,) = load_config(of_cluster(nodes) | FILES, {"RF_BEARER_TOKENS": "x"}, None).warnings
+    assert "/metrics stays public" in warning
 
 
 @pytest.mark.parametrize("count", [2, 4, 6, 8, 9])

@@ -26,6 +26,7 @@ COMMAND_HASHES = {
     "delete-stream": "93fffa61d1284529",
     "delete-topic": "b9108498941ac940",
     "erase": "0cedcc0307ff819e",
+    "erase-with-copies": "3851809b443149a9",
     "erasing-step": "7942cf6b1cda1a30",
     "grow-topic": "173e8ff578eb1217",
     "guard-leases": "36a5468fc20f8c9a",

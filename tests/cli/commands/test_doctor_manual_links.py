@@ -12,8 +12,8 @@ from ayder.cli.commands.local import manual
     ("warning", "page", "about"),
     [
         ("the disk is full: writes are refused, reads and deletions go on", "full-disk", "# Recovering from a full disk"),
-        ("the clock of this node is 5 s behind that of the cluster", "time", "# Clocks"),
-        ("timestamps of new records are 5 s off and cannot be corrected: …", "time", "# Clocks"),
+        ("the clock of this node is 5 s behind that of the cluster", "clocks", "# Clocks"),
+        ("timestamps of new records are 5 s off and cannot be corrected: …", "clocks", "# Clocks"),
         ("leader a: the archive is incomplete until a new snapshot is uploaded: …", "archive", "# Archiving"),
         ("this follower is catching up", "troubleshooting", "# Troubleshooting"),
     ],

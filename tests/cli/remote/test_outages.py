@@ -74,7 +74,7 @@ def test_a_job_that_was_cancelled_is_not_reported_as_unchanged(cli, lose_respons
     cli("produce", "lost-cancel", "-p", "0", "a")
     cli("queue", "set", "lost-cancel", "g")
     lose_response("/cancel")
-    assert cli("queue", "cancel", "lost-cancel", "g", "0:0").code == 3
+    assert cli("queue", "cancel", "lost-cancel", "g", "0:0").err == "ayder: 1 record cancelled\n"
 
 
 @pytest.mark.slow
@@ -83,7 +83,7 @@ def test_a_redrive_never_exceeds_its_count(cli, node, lose_response):
     cli("queue", "set", "lost-redrive", "g", "--attempts", "1", "--dead-letter", "lost-redrive.dead")
     cli("work", "lost-redrive", "g", "-n", "2", "--", "false")
     lose_response("/redrive")
-    assert cli("queue", "redrive", "lost-redrive", "g", "-n", "1").code == 3
+    assert cli("queue", "redrive", "lost-redrive", "g", "-n", "1").code == 0
     assert cli("queue", "redrive", "lost-redrive", "g").err == "ayder: 1 record returned to the queue\n"
 
 

@@ -1,5 +1,7 @@
 """Each request, rejection and waiting client is counted once for its token, on every path that a request can take."""
 
+from collections import Counter
+
 import pytest
 import trio
 import trio.testing
@@ -127,7 +129,7 @@ async def test_running_and_waiting_queries_are_counted_until_they_end(kind):
 
 
 def test_a_token_with_queries_is_shown_before_those_with_more_requests():
-    idle = {"requests": 0, "forwarded": 0, "rejections": 0, "waiting": 0}
+    idle = {"requests": 0, "forwarded": 0, "rejections": 0, "waiting": 0, "running_queries": 0, "waiting_queries": 0}
     now = {"node": {"busy": {**idle, "requests": 500}, "querying": {**idle, "running_queries": 2, "waiting_queries": 1}}}
     first, _ = token_rates(TokenSample(0, {"node": {}}, {}), TokenSample(1, now, {}))
     assert (first["token"], first["running_queries"], first["waiting_queries"]) == ("querying", 2, 1)
@@ -135,7 +137,7 @@ def test_a_token_with_queries_is_shown_before_those_with_more_requests():
 
 def test_a_member_that_returns_or_restarts_adds_no_false_traffic():
     def token(requests):
-        return {"a": {"requests": requests, "forwarded": 0, "rejections": 0, "waiting": 0}}
+        return {"a": Counter(requests=requests)}
 
     before = TokenSample(0, {"steady": token(100), "restarted": token(500)}, {})
     now = TokenSample(2, {"steady": token(110), "restarted": token(4), "returned": token(9000)}, {})

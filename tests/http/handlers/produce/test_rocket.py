@@ -301,7 +301,7 @@ async def test_rk1_only_topic_metadata_is_logged() -> None:
             if entry.kind is EntryKind.BLOCK
             for *_, command in decode_block(entry.payload)
         ]
-        assert tags == [SetIdempotencyPolicy, RequireLevel, CreateTopic]  # a new node first raises its feature level
+        assert tags == [SetIdempotencyPolicy, RequireLevel, RequireLevel, CreateTopic]  # the floor, then the newest level
         assert client.node.broker.state.groups.committed == {}
 
 

@@ -107,7 +107,7 @@ async def test_a_listed_redrive_keeps_the_earlier_dead_letters_of_every_queue(in
             for queue in queues:
                 await client.call("PUT", queue, {"max_attempts": 1, "dead_letter": "dead"}, ok=200)
                 await finish_all(client, "nack", queue, limit=10)
-        dead_letters, run = client.node.queues.dead_letters, redrive._Redrive.run
+        dead_letters, run = client.node.queues.dead_letters, redrive._Redrive.select
 
         async def run_without_index(*arguments):
             uids = dead_letters._partitions if index == "being rebuilt" else ()
@@ -115,7 +115,7 @@ async def test_a_listed_redrive_keeps_the_earlier_dead_letters_of_every_queue(in
             return await run(*arguments)
 
         if index != "complete":
-            monkeypatch.setattr(redrive._Redrive, "run", run_without_index)
+            monkeypatch.setattr(redrive._Redrive, "select", run_without_index)
         assert (await client.post(f"{QUEUE}/redrive", ids([(0, 3)])))["redriven"] == 1
         assert (await client.get("/broker/queue/dead/g.redrive"))["delayed"] == 7
         assert [(await client.post(f"{queue}/redrive"))["redriven"] for queue in queues] == [4, 4, 3]

@@ -111,9 +111,10 @@ class Housekeeping(Feature):
         await self.api("DELETE", "/broker/topics/limited")
 
     async def misconfigure_a_queue(self):
-        """Delay a record for longer than its topic keeps it."""
-        await self.api("POST", "/broker/topics", {"name": "brief", "partitions": 1, "retention": {"ttl_ms": HOUR_MS}})
+        """Shorten the retention of a topic below the delay of one of its records."""
+        await self.api("POST", "/broker/topics", {"name": "brief", "partitions": 1})
         await self.api("POST", "/broker/topics/brief/produce", "a job", deliver_after_ms=2 * HOUR_MS)
+        await self.api("POST", "/broker/retention", {"topic": "brief", "ttl_ms": HOUR_MS})
         assert not (await self.api("POST", "/broker/queue/brief/brief/receive"))["messages"]
         await self.wait_for_metric("ayder_queues_misconfigured", bool)
         await self.api("DELETE", "/broker/topics/brief")
