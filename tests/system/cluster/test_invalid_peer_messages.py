@@ -11,12 +11,14 @@ from contextlib import asynccontextmanager
 from pathlib import Path
 from typing import TypeVar
 
+import attrs
 import pytest
 import trio
 
 from ayder.model.entries import EntryKind, LogEntry
-from ayder.raft.messages import AppendEntries, HeartbeatReply, Message, RequestVote, VoteReply
+from ayder.raft.messages import AppendEntries, HeartbeatReply, Message, PeerReport, RequestVote, VoteReply
 from ayder.raft.peers.network import PeerLimits, PeerNetwork
+from ayder.storage.metadata.start_record import HighWater
 from tests.system.cluster.calls import create, linearizable, local, produce
 from tests.system.cluster.local import Cluster
 
@@ -46,6 +48,12 @@ class Impostor:
                     async for answer in self._answers:
                         if isinstance(answer, kind) and answer.sender == node:
                             return answer
+
+    async def exchange_reports(self, node: str) -> None:
+        """Tell the node that nothing is remembered about it. Until a peer has done so, it does not vote."""
+        report = PeerReport(0, self.name, 0, 0, 0, 0, 0, 0, receiver_run_id=0, remembered=HighWater(), asks=True)
+        run_id = (await self.ask(node, report, PeerReport)).run_id
+        await self.ask(node, attrs.evolve(report, receiver_run_id=run_id), PeerReport)
 
 
 @asynccontextmanager
@@ -81,6 +89,7 @@ async def speaking_as(cluster: Cluster, name: str) -> AsyncIterator[Impostor]:
 async def ask_for_vote(cluster: Cluster, candidate: str, voter: str, term: int) -> bool:
     """Return whether ``voter`` grants its vote to ``candidate``, which claims the most up-to-date log."""
     async with speaking_as(cluster, candidate) as impostor:
+        await impostor.exchange_reports(voter)
         reply = await impostor.ask(voter, RequestVote(term, candidate, FAR, FAR), VoteReply)
     return reply.granted
 
