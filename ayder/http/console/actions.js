@@ -2,7 +2,7 @@
 // and refreshes the page. A view must not do that within the action, whose success a failed refresh would turn into an error.
 
 import { h, hold, show } from "./dom.js";
-import { dismissMessages, notifyOfError, notifyOfWarnings } from "./notifications.js";
+import { dismissMessages, notifyOfResult, notifyOfWarnings } from "./notifications.js";
 import { errorNotice } from "./parts.js";
 import { refreshNow } from "./polling.js";
 
@@ -17,8 +17,8 @@ function ignoreSecondClick(event) {
 
 const actionButtonElement = (text, attributes) => h("button", { ...attributes, onclick: ignoreSecondClick }, text);
 
-/** Create a button that calls `run`. Errors appear in `where`, or else as a notification. */
-export function action(text, run, { kind = "", where = null } = {}) {
+/** Create a button that calls `run`. Its error appears in the element `where`. */
+export function action(text, run, { kind = "", where }) {
   const button = actionButtonElement(text, { type: "button", class: `action ${kind}`.trim() });
   button.addEventListener("click", () => attempt(button, run, where));
   return button;
@@ -50,13 +50,13 @@ async function attempt(button, run, where) {
   const release = hold(button);
   const isDeliberate = untilDeliberate(button);
   dismissMessages();
-  where?.replaceChildren();
+  where.replaceChildren();
   try {
     await run();
-    reveal(where);
   } catch (error) {
-    if (error.name !== "AbortError") showError(error, where);
+    if (error.name !== "AbortError") where.replaceChildren(errorNotice(error));
   }
+  reveal(where);
   notifyOfWarnings();
   refreshNow();
   await isDeliberate;
@@ -70,14 +70,11 @@ const untilDeliberate = (button) =>
     button.form?.addEventListener("input", resolve, { once: true });
   });
 
-function showError(error, where) {
-  where?.replaceChildren(errorNotice(error));
-  if (where?.checkVisibility()) reveal(where);
-  else notifyOfError(error); // the user has left the page, or closed the form
-}
-
+/** Bring an action's result into the window, also if the user has left its page or closed its form. */
 function reveal(where) {
-  if (where?.hasChildNodes()) where.scrollIntoView({ block: "nearest" });
+  if (!where.hasChildNodes()) return;
+  if (where.checkVisibility()) where.scrollIntoView({ block: "nearest" });
+  else notifyOfResult([...where.childNodes]);
 }
 
 /** Cancel all open dialogs, as Escape would, when the user leaves the view that opened them. */

@@ -161,6 +161,7 @@ export async function write(method, path, options = {}) {
   try {
     const payload = await call(method, path, { ...options, headers, timeout: WRITE_TIMEOUT_MS, isWrite: true });
     if (isRetry && payload.duplicate) announce("that was the earlier attempt, which has not been repeated");
+    if (payload.deleted === false) announce("it had already gone");
     return payload;
   } catch (error) {
     const isUnresolved = error.outcome === "unknown" || (isRetry && isTransient(error));

@@ -72,7 +72,7 @@ export class EditForm {
     return current;
   }
 
-  /** An empty field asks for a default, and a value that `read` omits or converts cannot be compared. */
+  /** Read the values back, and warn of each that differs. An empty field asks for a default, which may be any value. */
   async #checkEffect(edits) {
     let stored;
     try {
@@ -82,7 +82,7 @@ export class EditForm {
       return;
     }
     for (const { name, item, value } of edits) {
-      const isComparable = value !== null && name in stored && !item.isConverted;
+      const isComparable = value !== null && !item.isConverted;
       if (isComparable && !isSame(value, stored[name])) warn(`${item.label} is now ${shortened(item.describe(stored[name]))}`);
     }
     this.refresh(stored);

@@ -223,6 +223,7 @@ function keyView({ page, path: [namespace, key], signal }) {
 function keyEditor(namespace, key, read) {
   const value = new TextAreaField("Value", { rows: 12 });
   const ttl = ttlField({ placeholder: "unchanged", hint: "Counts from now; 0 for never" });
+  ttl.isConverted = true; // into a time of expiry
   return new EditForm([value.element, fieldRow(ttl)], "Save", {
     fields: { value, ttl },
     read,

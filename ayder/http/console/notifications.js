@@ -5,7 +5,6 @@
 
 import { onWarning } from "./api.js";
 import { h } from "./dom.js";
-import { errorNotice } from "./parts.js";
 
 const SUCCESS_MS = 8000;
 
@@ -51,7 +50,8 @@ export function notify(text) {
   setTimeout(() => message.remove(), SUCCESS_MS);
 }
 
-export const notifyOfError = (error) => addLastingMessage("failed", errorNotice(error));
+/** Show the notices of an action whose own place is out of sight. */
+export const notifyOfResult = (notices) => addLastingMessage("result", notices);
 
 export function notifyOfWarnings() {
   for (const warning of takeWarnings()) addLastingMessage("warning", `Warning: ${warning}.`);
