@@ -190,7 +190,7 @@ def test_the_installed_node_cli_client_and_manual_work(installed: Path, node: st
     assert run(ayder, "consume", "greetings", cwd=tmp_path, AYDER_URL=node) == "from the command line\nfrom the client\n"
     assert "<title>" in run(ayder, "api", "GET", "/console/", cwd=tmp_path, AYDER_URL=node)
     assert "export function subscribe(" in run(ayder, "api", "GET", "/subscribe.js", cwd=tmp_path, AYDER_URL=node)
-    assert run(ayder, "docs", "keys", cwd=tmp_path) == (ROOT / "docs" / "guides" / "kv-store.md").read_text()
+    assert run(ayder, "docs", "kv-store", cwd=tmp_path) == (ROOT / "docs" / "guides" / "kv-store.md").read_text()
     assert "guides/kv-store" in run(ayder, "docs", cwd=tmp_path)
     assert "work-queues" in run(ayder, "docs", "--search", "visibility", "timeout", cwd=tmp_path)
     assert run(ayder, "docs", "changelog", cwd=tmp_path) == (ROOT / "CHANGELOG.md").read_text()

@@ -163,7 +163,7 @@ class Queues(Counted):
     placeholder = "GROUP"
 
     def write(self, client, number):
-        api(client, "POST", f"/broker/queue/witness/item-{number}/receive?lease_ms=600000")
+        api(client, "PUT", f"/broker/queue/witness/item-{number}", {})
 
 
 class Schedules(Counted):
