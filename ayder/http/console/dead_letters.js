@@ -16,7 +16,8 @@ export function deadLetters(queue, letters) {
     return { element: h("p.quiet", {}, why), load: () => {} };
   }
   const list = deadJobs(queue);
-  const about = h("p.quiet", {}, "Dead letters are stored in ", topicLink(letters), ". To redrive many at once:");
+  const use = "Redrive the selected ones, or else all that match:";
+  const about = h("p.quiet", {}, "Dead letters are stored in ", topicLink(letters), ". ", use);
   const element = h("div", {}, list.element, about, h("div.box", {}, redriveForm(queue, list)));
   return { element, load: () => list.load() };
 }

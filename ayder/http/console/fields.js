@@ -66,7 +66,11 @@ export class Field {
   /** Show a stored value, in place of any edit. */
   set(value) {
     const text = this.format(value);
-    if (text !== this.text) this.text = text; // an assignment would move the caret
+    const isAboutToType = this.text === "" && document.activeElement === this.control;
+    if (text !== this.text) {
+      this.text = text; // this moves the caret
+      if (isAboutToType) this.control.select?.(); // or their typing would be appended
+    }
     this.markStored(value, this.text);
   }
 

@@ -39,6 +39,9 @@ const retainingBadge = (item) => (isRetaining(item) ? [" ", h("span.badge", {}, 
 const retainingNote = (subject) =>
   h("p.quiet", {}, `${subject} an unfinished job that is older than the topic's retention, so keep_unfinished delays deletion.`);
 
+/** A queue measures the wait for a worker, and a group's consumers are none. */
+const timeLag = (item) => (isForConsumers(item) ? (item.oldest_ms ?? 0) / 1000 : item.lag_seconds);
+
 function listView({ page, query, signal }) {
   const stateColumn = ([state, title]) => ({
     title,
@@ -55,7 +58,7 @@ function listView({ page, query, signal }) {
       ...Object.entries(STATES).map(stateColumn),
       { title: "Dead letters", kind: "number", of: deadBadge, by: (item) => item.dead_letters ?? Infinity },
       { title: "Lost to retention", kind: "number", of: (item) => problemCount(item.removed), by: (item) => item.removed },
-      { title: "Time lag", kind: "number", of: (item) => lagText(item.lag_seconds), by: (item) => item.lag_seconds },
+      { title: "Time lag", kind: "number", of: (item) => lagText(timeLag(item)), by: timeLag },
       { title: "Oldest record", kind: "number", of: (item) => duration(item.oldest_ms), by: (item) => item.oldest_ms ?? 0 },
     ],
     { key: queueUrl, empty: "No queues found. A queue is created when a worker first receives from a topic." },

@@ -33,9 +33,9 @@ class LimitField extends NumberField {
   }
 }
 
-export const retentionFields = (placeholder) => ({
-  ttl_ms: new LimitField("Retention (hours)", { unit: 3_600_000, placeholder, hint: "0 for no limit" }),
-  max_bytes: new LimitField("Retention (MiB per partition)", { unit: 1 << 20, placeholder, hint: "0 for no limit" }),
+export const retentionFields = (options) => ({
+  ttl_ms: new LimitField("Retention (hours)", { unit: 3_600_000, ...options }),
+  max_bytes: new LimitField("Retention (MiB per partition)", { unit: 1 << 20, ...options }),
 });
 
 function valuesOf({ partitions }) {
@@ -51,7 +51,7 @@ const settingsOf = (changes) => Object.fromEntries(Object.entries(changes).map((
 
 export function retentionForm(topic) {
   const fields = { ...retentionFields(), keep_unfinished: new SwitchField("Keep unfinished jobs") };
-  const scope = h("p.quiet", {}, "A limit that you edit applies to every partition.");
+  const scope = h("p.quiet", {}, "A limit that you edit applies to every partition. 0 removes it.");
   const editor = new EditForm([h("h2", {}, "Retention"), scope, fieldRow(Object.values(fields))], "Set retention", {
     fields,
     read: async () => valuesOf(await topic.read()),

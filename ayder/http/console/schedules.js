@@ -21,13 +21,14 @@ const lines = (first, second) => [first, h("br"), h("small", {}, second)];
 const topicText = ({ topic, priority }) => [topicLink(topic), priority !== undefined && `, priority ${priority}`];
 const nextText = (item) => (item.paused ? "paused" : timeText(item.next_at_ms));
 
-/** Show a cron expression with its time zone, and with its next occurrence there if that reads differently here. */
-function cronCell({ cron, time_zone: zone, next_at_ms: next }) {
-  const there = next && dateTimeIn(zone, next);
-  return lines(cron, there && !dateTime(next).startsWith(there) ? [zone, h("br"), `next at ${there}`] : zone);
+/** Return the next occurrence as the schedule's own time zone has it, or null if it reads the same here. */
+function nextInOwnZone({ cron, time_zone: zone, next_at_ms: next }) {
+  const there = cron && next && dateTimeIn(zone, next);
+  return there && !dateTime(next).startsWith(there) ? [h("br"), h("small", {}, `${there.slice(0, -3)} in its zone`)] : null;
 }
 
-const occurrences = (item) => lines(nextText(item), item.last_at_ms ? timeText(item.last_at_ms) : "not fired yet");
+const occurrences = (item) =>
+  lines([nextText(item), nextInOwnZone(item)], item.last_at_ms ? timeText(item.last_at_ms) : "not fired yet");
 
 async function statisticsByApplication(schedules, signal) {
   const names = new Set(schedules.map((item) => periodicTask(item)?.application).filter(Boolean));
@@ -54,7 +55,7 @@ export function schedulesView({ page, query, signal }) {
     [
       { title: "Schedule", kind: "wide", of: (item) => nameCell(item, statistics), by: (item) => item.schedule },
       { title: "Topic and value", kind: "content narrow", of: (item) => lines(topicText(item), valueText(item)) },
-      { title: "When", kind: "long", of: (item) => (item.cron ? cronCell(item) : ruleText(item)) },
+      { title: "When", kind: "long", of: (item) => (item.cron ? lines(item.cron, item.time_zone) : ruleText(item)) },
       { title: "Next and last", kind: "long", of: occurrences, by: (item) => item.next_at_ms ?? Infinity },
       { title: "Fired", kind: "number", of: (item) => count(item.occurrences), by: (item) => item.occurrences },
       { title: "Missed", kind: "number", of: (item) => count(item.missed), by: (item) => item.missed },

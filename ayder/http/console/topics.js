@@ -81,7 +81,7 @@ function newTopic() {
     priorities: new NumberField("Priorities", { min: 2, max: 16, placeholder: "none", hint: "Instead of partitions" }),
     storage: new ChoiceField("Storage", STORAGE),
   };
-  const limits = retentionFields("default");
+  const limits = retentionFields({ placeholder: "default", hint: "0 for no limit" });
   const parts = [fieldRow(fields.name, fields.partitions, fields.priorities), fieldRow(fields.storage, Object.values(limits))];
   const create = form(parts, "Create topic", async () => {
     const body = filledValues(fields);

@@ -170,7 +170,7 @@ class Browser:
 
     def see(self, text: str) -> None:
         """Wait until the text is visible."""
-        self.until(f"document.body.innerText.includes({json.dumps(text)})")
+        self.until(f"document.body?.innerText.includes({json.dumps(text)})")
 
     def click(self, selector: str, text: str = "") -> None:
         """Click the first visible matching element that contains the text, once nothing covers its centre.

@@ -261,5 +261,5 @@ def test_times_and_waits_are_readable(user, browser):
     user.given([inventory.TOPIC[0], *records, ("PUT", "/streams/@", query), ("PUT", "/schedules/@", schedule)])
     browser.send("Emulation.setTimezoneOverride", timezoneId="UTC")
     user.open("query?q=%22@%22+window+1m+on+at", "2001-09-09 01:46:00 UTC to 2001-09-09 01:47:00 UTC")
-    user.open("schedules?filter=@", "-01-01 06:00:00")
+    user.open("schedules?filter=@", "-01-01 06:00")
     user.open("streams", "@\twaiting")

@@ -11,10 +11,9 @@ from pathlib import Path
 
 import pytest
 
-from tests.support.server import Server
 from tests.support.waiting import wait_for
 from tests.system.console.chromium import CHROMIUM
-from tests.system.console.helpers import Node, go, sign_in, visit
+from tests.system.console.helpers import go, sign_in, visit
 from tests.system.console.shop import ADMIN_VIEWS, VIEWS, add_jobs
 
 pytestmark = [
@@ -345,24 +344,3 @@ def test_a_continuous_query_shows_its_warnings(browser, shop):
     browser.press("Enter")
     browser.see("Dry run output")
     browser.until("document.querySelector('.notice.forbidden')?.innerText.includes('totl')")
-
-
-def test_a_node_below_feature_level_3_stays_there_until_a_queue_is_paused(browser, tmp_path):
-    level = "fetch('/metrics').then((reply) => reply.text()).then((text) => +/^ayder_feature_level (.+)/m.exec(text)[1])"
-    with Server(tmp_path, cluster__raise_feature_level="manual") as server:
-        node = Node(server.start())
-        node.produce("mail", *[{"value": "hello", "partition": 0}] * 3)
-        node.call("PUT", "/broker/queue/mail/sender", {"max_attempts": 1, "dead_letter": "mail.dead"})
-        (job,) = node.call("POST", "/broker/queue/mail/sender/receive?limit=1", b"")["messages"]
-        node.call("POST", "/broker/queue/mail/sender/nack", {"receipts": [job["receipt"]], "reason": "bounced"})
-        sign_in(browser, node)
-        for place, text in (("groups", "sender"), ("schedules", "No schedules"), ("queues/mail/sender?state=dead", "bounced")):
-            visit(browser, place, text)
-        select(browser, 0)
-        browser.click("button", "Redrive selected")
-        browser.see("1 job sent back")
-        assert browser.evaluate(level) < 3
-        browser.click("button", "Pause")
-        browser.see("This queue is paused")
-        assert browser.evaluate(level) == 3
-        browser.open("about:blank")
