@@ -81,5 +81,5 @@ def test_the_javascript_client_declares_and_sends_it(field):
 
 @each_field
 def test_the_console_saves_it(field):
-    saved = source_between("console/queues.js", "const values = () => ({", "\n  });")
-    assert field in re.findall(r"^    (\w+):", saved, re.MULTILINE), f"add {field} to the form in http/console/queues.js"
+    saved = source_between("console/queue_settings.js", "const fields = {", "\n  };")
+    assert field in re.findall(r"^    (\w+):", saved, re.MULTILINE), f"add {field} to http/console/queue_settings.js"
