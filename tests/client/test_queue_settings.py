@@ -81,5 +81,5 @@ def test_the_javascript_client_declares_and_sends_it(field):
 
 @each_field
 def test_the_console_saves_it(field):
-    saved = source_between("console/queue_settings.js", "const fields = {", "\n  };")
+    saved = source_between("console/queue_settings.js", "function settingsForm(", "\n  };")
     assert field in re.findall(r"^    (\w+):", saved, re.MULTILINE), f"add {field} to http/console/queue_settings.js"
