@@ -14,16 +14,17 @@ from ayder.kv.state_machine import KvEntry
 from ayder.model.commands import KV_DELETE, KV_PUT
 from ayder.streams.continuous.erased_values import (
     ErasedKeys,
-    clean_lists,
+    clean_measures,
     fields_of_truncated_key,
     key_fields_of_row,
+    shown_fields,
     split_key,
     stored_fields,
 )
 from ayder.streams.continuous.spec import StreamJoin, StreamQuery, cuts_off_key_fields, key_paths, table_of
 from ayder.streams.continuous.state_store import LogCommand
 from ayder.streams.continuous.steps import key_of, may_be_truncated, truncate_key
-from ayder.streams.fields.field_names import field_names, measure_names
+from ayder.streams.fields.field_names import field_names
 
 
 class RowCleaner:
@@ -40,21 +41,14 @@ class RowCleaner:
         key_fields = spec.aggregate.group_by if isinstance(spec, StreamQuery) and spec.is_grouped else stored_fields(spec)
         self._in_key_fields = [in_fields[path] for path in key_fields]
         self._names = field_names(key_fields)
-
-        self.in_lists: dict[str, ErasedKeys] = {}
-        """By the name of each result of a ``list`` aggregate."""
-        if isinstance(spec, StreamQuery):
-            lists = [measure for measure in spec.aggregate.measures if measure.op == "list"]
-            self.in_lists = {
-                name: in_fields[measure.field or ""] for name, measure in zip(measure_names(lists), lists, strict=True)
-            }
+        self.in_measures = {name: in_fields[path] for name, path in shown_fields(spec).items() if in_fields[path]}
 
     def change(self, entry: KvEntry) -> LogCommand | None:
         """Return the command that cleans a row, if it needs one. It has no effect if a user has replaced the row meanwhile."""
         key = entry.key.removeprefix(namespace_prefix(self._table.namespace))
         if self._is_erased(key, entry.value) or self._is_erased_if_cut_off(key, entry.value):
             return KV_DELETE, encode_delete(entry.key, entry.version)
-        row = clean_lists(entry.value, self.in_lists) if self.in_lists else None
+        row = clean_measures(entry.value, self.in_measures) if self.in_measures else None
         return None if row is None else (KV_PUT, encode_put(entry.key, row, entry.version, self._table.ttl_ms))
 
     def _is_erased(self, key: bytes, value: bytes) -> bool:

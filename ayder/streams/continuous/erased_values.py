@@ -6,7 +6,7 @@ namespace that it writes rows to) or into its groups. ``erasure.py`` scans both,
 * A row or group that has ``ann`` in one of its key fields is deleted.
 * Other groups lose only the values that equal ``ann``, for example in a ``distinct`` count. Sums stay as they are, because the
   origin of their values is not tracked.
-* Other rows lose such values from the results of the ``list`` aggregate.
+* Other rows lose such values from the results of ``list``, ``first``, ``last``, ``min`` and ``max``.
 
 This applies only to the fields that hold the record key (``key_fields.py``), so each field has its own ``ErasedKeys``.
 """
@@ -27,10 +27,12 @@ from ayder.streams.aggregation.json_rows import encode, stored_text_of, text_of
 from ayder.streams.continuous.group_state import key_values_of
 from ayder.streams.continuous.spec import StreamJoin, StreamQuery, key_paths
 from ayder.streams.fields.expressions import MISSING, getter
+from ayder.streams.fields.field_names import measure_names
 
 _KEY_FIELD: Final = re.compile(rb"((?:[^|\\]|\\.)*)(?:\||$)")  # one field of a row's key: "|" separates fields, "\" escapes
 _ESCAPED: Final = re.compile(rb"\\(.)")
-_KEEP_VALUES: Final = frozenset({"distinct", "approx_distinct", "first", "last", "list", "min", "max"})
+_SHOW_VALUES: Final = frozenset({"first", "last", "list", "min", "max"})
+_KEEP_VALUES: Final = _SHOW_VALUES | {"distinct", "approx_distinct"}
 
 
 def stored_fields(spec: StreamQuery | StreamJoin) -> list[str]:
@@ -39,6 +41,13 @@ def stored_fields(spec: StreamQuery | StreamJoin) -> list[str]:
         return spec.on.left
     measured = [measure.field or "" for measure in spec.aggregate.measures if measure.op in _KEEP_VALUES]
     return [*key_paths(spec), *spec.aggregate.group_by, *measured]
+
+
+def shown_fields(spec: StreamQuery | StreamJoin) -> dict[str, str]:
+    """Return the paths of the fields whose values appear in a group's row, by the name of their measure."""
+    measures = [] if isinstance(spec, StreamJoin) else spec.aggregate.measures
+    named = zip(measure_names(measures), measures, strict=True)
+    return {name: measure.field or "" for name, measure in named if measure.op in _SHOW_VALUES}
 
 
 class ErasedKeys:
@@ -130,19 +139,19 @@ def fields_of_truncated_key(key: bytes, row: bytes, paths: Sequence[str]) -> lis
     return fields
 
 
-def clean_lists(row: bytes, in_lists: Mapping[str, ErasedKeys]) -> bytes | None:
-    """Return a row without the erased keys in the named lists, or ``None`` if it needs no change."""
+def clean_measures(row: bytes, in_measures: Mapping[str, ErasedKeys]) -> bytes | None:
+    """Return a row without the erased keys in the named measures, or ``None`` if it needs no change."""
     record = _decode_row(row)
-    shortened = {}
-    for name, erased in in_lists.items():
-        items = record.get(name)
-        if isinstance(items, list):
-            kept = [item for item in items if not erased.matches_value(item)]
-            if len(kept) < len(items):
-                shortened[name] = kept
-    if not shortened:
-        return None
-    return encode(record | shortened)
+    cleaned: dict[str, Any] = {}
+    for name, erased in in_measures.items():
+        result = record.get(name)
+        if isinstance(result, list):
+            kept = [item for item in result if not erased.matches_value(item)]
+            if len(kept) < len(result):
+                cleaned[name] = kept
+        elif erased.matches_value(result):
+            cleaned[name] = None
+    return encode(record | cleaned) if cleaned else None
 
 
 def _decode_row(row: bytes) -> dict[str, Any]:

@@ -38,6 +38,8 @@ class KeyFields(NamedTuple):
     nested: set[str]
     """The fields that have had an array or an object."""
     has_evidence: bool = True
+    is_assumed: bool = False
+    """Whether every field counts only because no record has a key."""
 
 
 def row_key_paths(spec: StreamQuery | StreamJoin, side: int) -> list[str]:
@@ -138,7 +140,7 @@ async def key_fields(
     nested = {path for path, field in fields.items() if field.is_nested}
     if has_record_keys and not evidence.has_keys:
         # Once all records are gone, a group is still erased by its value, because nothing else could ever remove it.
-        return KeyFields(set(paths) if evidence.has_records else set(), set(paths), nested, evidence.has_records)
+        return KeyFields(set(paths) if evidence.has_records else set(), set(paths), nested, evidence.has_records, is_assumed=True)
 
     mirroring = {path for path, field in fields.items() if field.has_matched_key and not field.has_differed_from_key}
     if not has_record_keys:

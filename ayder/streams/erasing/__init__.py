@@ -5,6 +5,7 @@ The records with an erased key are *the person's*. Queries, pipelines and queues
 
 * ``readers.py`` waits for the readers that have read a key but not its tombstone.
 * ``routes.py`` lists what is made from each topic.
+* ``shared_outputs.py`` finds the outputs that also get the same keys from other topics.
 * ``findings.py`` collects what must be erased.
 * ``expected_rows.py`` computes the rows that a query has made of given records.
 * ``preparation.py`` stops the writers meanwhile, and carries out the steps that precede the erasure's command.

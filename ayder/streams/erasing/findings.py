@@ -10,7 +10,7 @@ import attrs
 from ayder.streams.continuous.erasure_notes import Reason
 from ayder.streams.continuous.record_search import MAX_FOUND, Columns, Found, Stored
 from ayder.streams.continuous.state_store import LogCommand
-from ayder.streams.erasing.routes import Place
+from ayder.streams.erasing.routes import Inflow, Place, Routes
 
 
 @attrs.frozen
@@ -27,6 +27,11 @@ class Target:
     def named_ids(self) -> set[int]:
         """The topics in which the keys are the person's even if a route has given their rows other keys."""
         return set() if self.is_all_topics else set(self.topic_ids)
+
+    def foreign(self, routes: Routes) -> dict[int, list[Inflow]]:
+        """Return the other sources of each output that the request does not name."""
+        foreign = routes.foreign([*self.topic_ids, *self.namespaces])
+        return {topic_id: foreign[topic_id] for topic_id in foreign.keys() - self.topic_ids}
 
 
 @attrs.define(eq=False)

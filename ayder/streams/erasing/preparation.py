@@ -25,11 +25,11 @@ from ayder.kv.commands import namespace_prefix
 from ayder.model.erasure import digest_of
 from ayder.model.errors import AyderError, ErrorCode
 from ayder.streams.continuous.erasure_notes import Note, Reason, Unchecked, key_of_note, note_of
-from ayder.streams.continuous.record_search import find
 from ayder.streams.continuous.state_store import kv_command
 from ayder.streams.continuous.supervisor import StreamSupervisor
 from ayder.streams.erasing.findings import Findings, Target
 from ayder.streams.erasing.routes import Place, QueryRoute, Routes, keeps_keys, outputs_of
+from ayder.streams.erasing.shared_outputs import has_others
 from ayder.streams.erasing.tracing import Tracer
 
 _ROWS_EXAMINED: Final = 1000
@@ -96,8 +96,11 @@ async def prepared(broker: Broker, streams: StreamSupervisor, target: Target) ->
     routes = Routes(state)
     places = routes.downstream([*target.topic_ids, *target.namespaces])
     followed = [route for place in places for route in routes.of(place)]
-    searched = routes.downstream(output for route in followed if not keeps_keys(route) for output in outputs_of(route))
-    with broker.proposals.holding(Hold(_topics_among(places), _topics_among(searched))):
+    foreign = target.foreign(routes)
+    rekeyed = [output for route in followed if not keeps_keys(route) for output in outputs_of(route)]
+    searched = routes.downstream([*rekeyed, *foreign])
+    other_sources = {inflow.source_id for inflows in foreign.values() for inflow in inflows}
+    with broker.proposals.holding(Hold(_topics_among(places) | other_sources, _topics_among(searched))):
         if searched or any(isinstance(route, QueryRoute) for route in followed):
             await _until_applied(broker)
             routes = Routes(state)
@@ -114,10 +117,9 @@ def _topics_among(places: Sequence[Place]) -> set[int]:
 async def _spared(state: StateMachine, fetcher: Fetcher, target: Target, findings: Findings) -> list[str]:
     names = []
     for topic_id in sorted(findings.rekeyed):
-        if (topic := state.catalogue.by_id.get(topic_id)) is not None:
-            found = await find(fetcher, topic, target.keys)
-            if not found.is_complete or found.records.keys() - findings.copies.get(topic_id, {}).keys():
-                names.append(topic.name)
+        topic = state.catalogue.by_id.get(topic_id)
+        if topic is not None and await has_others(fetcher, topic, target.keys, besides=findings.copies.get(topic_id, {})):
+            names.append(topic.name)
     return names
 
 

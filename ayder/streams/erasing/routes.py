@@ -51,6 +51,18 @@ class QueryRoute(NamedTuple):
 Route = TopicLink | QueryRoute
 
 
+class Inflow(NamedTuple):
+    """A route that gives keys to the rows of a topic, and its source."""
+
+    source_id: int
+    route: Route
+
+    @property
+    def writer(self) -> TopicLink | QueryLink:
+        """It is the same for both sources of a join."""
+        return self.route.link if isinstance(self.route, QueryRoute) else self.route
+
+
 class Routes:
     """The routes that exist at one moment. The constructor raises ``KvDamaged``."""
 
@@ -75,6 +87,13 @@ class Routes:
                 if (link := TopicLink(source_id, output_id, Rows.UNCHANGED)) not in self._by_source[source_id]:
                     self._by_source[source_id].append(link)
 
+        self._by_output = defaultdict[Place, list[Inflow]](list)
+        for source, routes in self._by_source.items():
+            for route in routes:
+                if isinstance(source, int) and (isinstance(route, QueryRoute) or route.rows is not Rows.JOINED):
+                    for output in outputs_of(route):
+                        self._by_output[output].append(Inflow(source, route))
+
     def _add_query(self, link: QueryLink, incarnation: int | None) -> None:
         spec = decode_spec(link.definition)
         for side, source_ids in enumerate(link.source_ids):
@@ -84,6 +103,20 @@ class Routes:
 
     def of(self, source: Place) -> list[Route]:
         return self._by_source.get(source, [])
+
+    def into(self, topic_id: int) -> list[Inflow]:
+        return self._by_output.get(topic_id, [])
+
+    def foreign(self, places: Iterable[Place]) -> dict[int, list[Inflow]]:
+        """For each topic that is made from these places, return the writers that read none of their data, if it has any."""
+        reached = set(self.downstream(places))
+        foreign = {}
+        for topic_id in reached:
+            if isinstance(topic_id, int):
+                writers = [inflow.writer for inflow in self.into(topic_id) if inflow.source_id in reached]
+                if others := [inflow for inflow in self.into(topic_id) if inflow.writer not in writers]:
+                    foreign[topic_id] = others
+        return foreign
 
     def downstream(self, places: Iterable[Place]) -> list[Place]:
         """Return these places, and all that are made from them."""

@@ -4,9 +4,10 @@ In each topic that it reaches, the person's records are known in one of two ways
 
 * *By key*, if every route into the topic keeps the key, or builds it from a field that mirrors the key. This
   needs no search, and holds for any number of records.
-* *By offset*, if the topic is *re-keyed*. The erased key may then be someone else's, so it is never matched. Instead, the rows
-  are recomputed from the person's records in the route's source (``expected_rows.py``), and looked up. A pipeline's rows cannot
-  be recomputed, so one that sets their keys labels them with their records' positions.
+* *By offset*, if the topic is *re-keyed*, or shared with another source (``shared_outputs.py``). The erased key may then be
+  someone else's, so it is never matched. Instead, the rows are recomputed from the person's records in the route's source
+  (``expected_rows.py``), and looked up. A pipeline's rows cannot be recomputed, so one that sets their keys labels them with
+  their records' positions. A group's row that shows the key in a measure is erased by offset too.
 
 An output whose rows cannot be told apart in these ways is *unchecked*, and so is everything that is made from it. Nothing is
 guessed there, and the erasure never counts as done.
@@ -35,7 +36,7 @@ from ayder.model.runs import decode_headers
 from ayder.schemas.errors import SpecRefused
 from ayder.schemas.registry import SchemaRegistry
 from ayder.streams.continuous.erased_rows import RowCleaner
-from ayder.streams.continuous.erased_values import ErasedKeys, split_key, stored_fields
+from ayder.streams.continuous.erased_values import ErasedKeys, clean_measures, shown_fields, split_key, stored_fields
 from ayder.streams.continuous.erasure_notes import Reason
 from ayder.streams.continuous.join import ContinuousJoin
 from ayder.streams.continuous.key_fields import KeyFields, key_fields, row_key_paths, texts_in
@@ -47,7 +48,8 @@ from ayder.streams.continuous.state_store import state_pages
 from ayder.streams.continuous.steps import MAX_RECORD_KEY_BYTES, StepTooLarge, field_digest, truncate_key
 from ayder.streams.erasing.expected_rows import Expected, rows_of_filter, rows_of_join
 from ayder.streams.erasing.findings import Findings, Target
-from ayder.streams.erasing.routes import Place, QueryRoute, Routes
+from ayder.streams.erasing.routes import Inflow, Place, QueryRoute, Route, Routes
+from ayder.streams.erasing.shared_outputs import has_lost_records, has_others, origins_of, shared_outputs
 from ayder.streams.fields.field_names import field_names
 
 MAX_TABLE_ROWS: Final = 200_000
@@ -79,6 +81,8 @@ class Tracer:
     _routes: Routes
     _keys: set[bytes]
     _findings: Findings = attrs.field(init=False)
+    _foreign: dict[int, list[Inflow]] = attrs.field(init=False)
+    """By output, the writers that read none of the erased data."""
     _joins: list[TopicLink] = attrs.field(factory=list, init=False)
     """The pipelines that join the person's records to those of their source."""
     _searches: dict[tuple[int, frozenset[bytes]], Found] = attrs.field(factory=dict, init=False)
@@ -86,7 +90,22 @@ class Tracer:
 
     async def trace(self, target: Target, unchecked: Mapping[Place, Reason]) -> Findings:
         """``unchecked`` is what earlier erasures of the same keys could not check."""
-        rekeyed = set[int]()
+        catalogue = self._state.catalogue
+        self._foreign = target.foreign(self._routes)
+        shared = await shared_outputs(catalogue, self._fetcher, self._foreign, self._keys)
+        while True:
+            findings = await self._trace(target, unchecked, rekeyed=set(shared))
+            # Erasing by key is better if it hits nobody else, because it also covers deleted records and the archive.
+            still_shared = set[int]()
+            for topic_id in shared:
+                copies = findings.copies.get(topic_id, {})
+                if await has_others(self._fetcher, catalogue.by_id.get(topic_id), self._keys, besides=copies):
+                    still_shared.add(topic_id)
+            if still_shared == shared:
+                return findings
+            shared = still_shared
+
+    async def _trace(self, target: Target, unchecked: Mapping[Place, Reason], rekeyed: set[int]) -> Findings:
         while True:
             findings = self._findings = Findings(target.named_ids, rekeyed, unchecked=dict(unchecked))
             for topic_id in target.topic_ids:
@@ -138,8 +157,7 @@ class Tracer:
             return _Own(found, findings.unchecked[topic_id])
         if not found.is_complete:
             return _Own(found, Reason.TOO_MANY)
-        has_lost_records = topic is None or any(partition.log_start_offset for partition in topic.partitions)
-        if has_lost_records and (keys or topic_id in findings.suspected):
+        if has_lost_records(topic) and (keys or topic_id in findings.suspected):
             return _Own(found, Reason.RECORDS_GONE)
         return _Own(found)
 
@@ -176,30 +194,54 @@ class Tracer:
             await self._find_labelled(source_id, output_id, own)
             return
 
-        self._give_up_if([output_id], own.problem)
-        keys = {record.key for record in own.found.records}
         if link.rows is Rows.UNCHANGED:
-            contents = {(record.key, record.value) for record in own.found.records}
-            await self._erase_where(output_id, keys, lambda record: (record.key, record.value) in contents)
-        elif link.rows is Rows.SAME_KEY_AND_TIME:
+            await self._find_unchanged(source_id, output_id, own)
+            return
+
+        self._give_up_if([output_id], own.problem)
+        if link.rows is Rows.SAME_KEY_AND_TIME:
             await self._find_by_time(source_id, output_id, own)
         else:
             self._findings.give_up(output_id, Reason.UNKNOWN if link.rows is Rows.UNKNOWN else Reason.INDISTINCT)
 
+    async def _find_unchanged(self, source_id: int, output_id: int, own: _Own) -> None:
+        """Find dead letters and late records. Those that name their topic are recognised even if their record is gone."""
+        findings = self._findings
+        catalogue = self._state.catalogue
+        names = dict(catalogue.deleted) | {topic_id: topic.name for topic_id, topic in catalogue.by_id.items()}
+        other_sources = {names.get(inflow.source_id) for inflow in self._routes.into(output_id)} - {names.get(source_id)}
+        own_keys = findings.keys.get(source_id, set()) - findings.keys.get(output_id, set())
+        contents = {(record.key, record.value) for record in own.found.records}
+
+        def is_own(row: Stored) -> bool:
+            origins = origins_of(row)
+            if names.get(source_id) in origins:
+                return row.key in own_keys or (row.key, row.value) in contents
+            if not origins.isdisjoint(other_sources):
+                return False
+            if row.key in own_keys and (row.key, row.value) not in contents:
+                self._give_up_if([output_id], own.problem)
+            return (row.key, row.value) in contents
+
+        self._give_up_if([output_id], (await self._own(source_id, with_keys=False)).problem)
+        await self._erase_where(output_id, own_keys | {key for key, _ in contents}, is_own)
+
     async def _find_by_time(self, source_id: int, output_id: int, own: _Own) -> None:
         """Find the rows that have the key and time of one of the person's records, and of nobody else's."""
-        source = self._state.catalogue.by_id.get(source_id)
-        if source is None:
+        topics = self._state.catalogue.by_id
+        if source_id not in topics:
             return
         marks = {(record.key, record.time_ms) for record in own.found.records}
         keys = {key for key, _ in marks}
-        alike = await find(self._fetcher, source, keys, lambda record: (record.key, record.time_ms) in marks)
-        if not alike.is_complete:
-            self._findings.give_up(output_id, Reason.TOO_MANY)
-            return
-        if shared := {(record.key, record.time_ms) for record in alike.records if record not in own.found.records}:
-            self._findings.give_up(output_id, Reason.INDISTINCT)
-        marks -= shared
+        source_ids = {source_id, *(inflow.source_id for inflow in self._foreign.get(output_id, ()))}
+        for source in filter(None, map(topics.get, source_ids)):
+            alike = await find(self._fetcher, source, keys, lambda record: (record.key, record.time_ms) in marks)
+            if not alike.is_complete:
+                self._findings.give_up(output_id, Reason.TOO_MANY)
+                return
+            if shared := {(record.key, record.time_ms) for record in alike.records if record not in own.found.records}:
+                self._findings.give_up(output_id, Reason.INDISTINCT)
+            marks.difference_update(shared)
         await self._erase_where(output_id, keys, lambda record: (record.key, record.time_ms) in marks)
 
     async def _find_labelled(self, source_id: int, output_id: int, own: _Own) -> None:
@@ -275,12 +317,15 @@ class Tracer:
                 self._findings.note_rekeyed(output_id)
             await self._find_rows(route, route.outputs, own)
             return
-        for output_id in route.link.output_ids:
-            await self._erase_by_parts(output_id, [b""] * len(paths), indexes, is_nested=False)
         await self._clean_table(route, self._keys, holding)
-        # That has covered every record that has the field, even one that is gone. Some may lack it.
+        # The field covers every record that has it, even one that is gone. Some may lack it.
         known = _Own(own.found, (await self._own(source_id, with_keys=False)).problem)
-        await self._find_rows(route, route.link.output_ids, known, has_keys=len(paths) == 1)
+        for output_id in route.link.output_ids:
+            if len(paths) == 1:
+                is_covered = self._erase_by_key(output_id, prefix=b"")
+            elif is_covered := all(inflow.writer == route.link for inflow in self._routes.into(output_id)):
+                await self._erase_where(output_id, None, self._has_part(output_id, [b""] * len(paths), indexes, is_nested=False))
+            await self._find_rows(route, [output_id], known if is_covered else own, has_keys=len(paths) == 1)
 
     async def _follow_groups(self, source_id: int, route: QueryRoute, spec: StreamQuery) -> None:
         """Follow the groups that are the person's. The others are not copies of any one record."""
@@ -290,12 +335,39 @@ class Tracer:
         await self._clean_table(route, self._keys, fields.of_groups)
 
         group_by = spec.aggregate.group_by
-        prefixes = [f"{name}=".encode() for name in field_names(group_by)]
-        if indexes := [index for index, path in enumerate(group_by) if path in fields.of_groups]:
-            for output_id in route.link.output_ids:
-                await self._erase_by_parts(output_id, prefixes, indexes, is_nested=not fields.nested.isdisjoint(group_by))
-        elif group_by and source_id in self._findings.unchecked:
+        indexes = [index for index, path in enumerate(group_by) if path in fields.of_groups]
+        if group_by and not indexes and source_id in self._findings.unchecked:
             self._give_up_if(route.outputs, self._findings.unchecked[source_id])
+
+        prefixes = [f"{name}=".encode() for name in field_names(group_by)]
+        is_nested = not fields.nested.isdisjoint(group_by)
+        erased = ErasedKeys.of_keys(self._keys)
+        in_measures = {name: erased for name, path in shown_fields(spec).items() if path in fields.of_groups.difference(group_by)}
+        for output_id in route.link.output_ids:
+            self._findings.reach(output_id)
+            has_rival = any(_may_write_same_groups(inflow.route, spec) for inflow in self._foreign.get(output_id, ()))
+            has_own_key = len(indexes) == len(group_by) == 1 and not is_nested and not has_rival
+            if indexes and not (has_own_key and self._erase_by_key(output_id, prefixes[0])):
+                has_part = self._has_part(output_id, prefixes, indexes, is_nested=is_nested)
+                await self._erase_groups(output_id, has_part, is_certain=not has_rival)
+            if in_measures:
+                await self._erase_groups(
+                    output_id,
+                    lambda row: clean_measures(row.value, in_measures) is not None,
+                    is_certain=not has_rival and not fields.is_assumed,
+                )
+
+    async def _erase_groups(self, output_id: int, accepts: Callable[[Stored], bool], *, is_certain: bool) -> None:
+        """Erase these rows of a topic. Unless they are certain to be the person's, only report that there are some."""
+
+        def is_own(row: Stored) -> bool:
+            if row.key in self._findings.keys.get(output_id, ()) or not accepts(row):
+                return False
+            if not is_certain:
+                self._findings.give_up(output_id, Reason.INDISTINCT)
+            return is_certain
+
+        await self._erase_where(output_id, None, is_own)
 
     async def _key_fields(self, source_id: int, route: QueryRoute, paths: Collection[str]) -> KeyFields:
         if not paths:
@@ -311,14 +383,15 @@ class Tracer:
             paths, codecs, route.side, keys=self._keys, own=own, sample=sample, has_record_keys=has_record_keys
         )
 
-    async def _erase_by_parts(
+    def _erase_by_key(self, output_id: int, prefix: bytes) -> bool:
+        """Erase the rows whose key is the person's after a prefix, such as ``id=``. Return whether that is possible."""
+        keys = {truncate_key(prefix + key, MAX_RECORD_KEY_BYTES) for key in self._keys}
+        return self._findings.erase_keys(output_id, keys if prefix else keys | self._keys)
+
+    def _has_part(
         self, output_id: int, prefixes: Sequence[bytes], indexes: Sequence[int], *, is_nested: bool
-    ) -> None:
-        """Erase the rows whose key has the person's in one of these parts. Each part begins with its prefix, such as ``id=``."""
-        if len(prefixes) == 1 and not is_nested:
-            keys = {truncate_key(prefixes[0] + key, MAX_RECORD_KEY_BYTES) for key in self._keys}
-            if self._findings.erase_keys(output_id, keys if prefixes[0] else keys | self._keys):
-                return
+    ) -> Callable[[Stored], bool]:
+        """Return a test for the rows whose key has the person's in one of these parts. Each part begins with its prefix."""
 
         def is_own(row: Stored) -> bool:
             parts = [row.key] if len(prefixes) == 1 else split_key(row.key)
@@ -329,7 +402,7 @@ class Tracer:
             ]
             return any(text in self._keys or (is_nested and self._is_inside(text)) for text in texts)
 
-        await self._erase_where(output_id, None, is_own)
+        return is_own
 
     def _is_inside(self, text: bytes) -> bool:
         try:
@@ -413,6 +486,13 @@ class Tracer:
             await trio.lowlevel.checkpoint()
         if cleaner.unchecked:
             self._findings.give_up(route.table, Reason.INDISTINCT)
+
+
+def _may_write_same_groups(route: Route, spec: StreamQuery) -> bool:
+    if not isinstance(route, QueryRoute) or not isinstance(route.spec, StreamQuery) or not route.spec.is_grouped:
+        return False
+    names = {*spec.aggregate.group_by, *shown_fields(spec)}
+    return not names.isdisjoint([*route.spec.aggregate.group_by, *shown_fields(route.spec)])
 
 
 def _label_of(row: Stored) -> tuple[str, int, int] | None:

@@ -73,12 +73,12 @@ async def dead_letters(client, source, into):
     return queue
 
 
-async def begin(client, key, *topics):
-    return await client.post("/broker/erase", {"keys": [str(key)], "topics": topics or ["orders"]})
+async def begin(client, key, *names, topics=None):
+    return await client.post("/broker/erase", {"keys": [str(key)], "topics": topics or names or ["orders"]})
 
 
-async def erase(client, key, *topics):
-    status = await begin(client, key, *topics)
+async def erase(client, key, *names, topics=None):
+    status = await begin(client, key, *names, topics=topics)
     assert "incomplete" not in status
     await erased(client, status["id"])
 

@@ -1,6 +1,6 @@
 """Random people are erased through random chains, in which users and shops have the same numbers.
 
-The model knows nothing of keys or routes: a row is a person's if it has their marker, or is a group of their user id.
+The model knows nothing of keys or routes: a row is a person's if it has their marker, or a group's row that shows their user id.
 """
 
 from __future__ import annotations
@@ -21,6 +21,7 @@ from tests.support.soak import in_soak
 
 IDS = range(1, 6)
 FIELDS = ["user", "shop", "owner", "n"]
+SINGLE_VALUES = ["first_user", "last_user", "min_user", "max_user"]
 
 
 class Flow(NamedTuple):
@@ -85,6 +86,23 @@ class Chains:
         aggregate = {"group_by": self.key_fields(flow), "measures": [{"op": "max", "field": flow.field("shop")}]}
         await self.add_query(name, flow, {"topic": name, "kv": name}, aggregate=aggregate)
 
+    async def hop_measures(self, name, flow):
+        measures = [{"op": op, "field": flow.field("user"), "as": f"{op}_user"} for op in ("first", "last", "min", "max", "list")]
+        aggregate = {"group_by": [flow.field("shop")], "measures": measures}
+        await self.add_query(name, flow, {"topic": name, "kv": name}, aggregate=aggregate)
+        await self.add_query(f"{name}.copy", Flow(name), {"topic": f"{name}.copy"}, skip_tombstones=True)
+
+    async def hop_shared_topic(self, name, flow):
+        """The shops have the same keys as the users."""
+        keys = self.chance.choice([{}, {"partition_by": self.key_fields(flow)}])
+        await self.add_query(name, flow, {"topic": name, **keys}, skip_tombstones=True)
+        await self.add_query(f"{name}.shops", Flow("shops"), {"topic": name}, skip_tombstones=True)
+        await self.add_query(f"{name}.copy", Flow(name), {"topic": f"{name}.copy", "kv": f"{name}.copy", "by_record_key": True})
+
+    async def hop_shared_dead_letters(self, name, flow):
+        await self.hop_dead_letters(name, flow)
+        self.deletable.append(await dead_letters(self.client, "shops", name))
+
     async def hop_late(self, name, flow):
         """The records are late because their shop serves as their time."""
         window = {"size_ms": 1, "time_field": flow.field("shop"), "time_unit": "ms", "allowed_lateness_ms": 0}
@@ -126,8 +144,23 @@ HOPS = [method for name, method in vars(Chains).items() if name.startswith("hop_
 
 
 def is_of(user, text):
-    group = json.loads(text).get("group", {})
-    return f"person-{user}." in text or any(name.endswith("user") and value == user for name, value in group.items())
+    row = json.loads(text)
+    in_group = any(name.endswith("user") and value == user for name, value in row.get("group", {}).items())
+    return f"person-{user}." in text or in_group or user in (*row.get("list_user", ()), *map(row.get, SINGLE_VALUES))
+
+
+def without(user, rows):
+    """Return the rows that an erasure must leave. In its own table, a group of many people loses only the user's id."""
+    kept = set()
+    for place, position, text in rows:
+        if place.startswith("kv.") and place.endswith("hop_measures"):
+            row = json.loads(text)
+            row |= {name: None for name in SINGLE_VALUES if row[name] == user}
+            row["list_user"] = [other for other in row["list_user"] if other != user]
+            kept.add((place, position, json.dumps(row)))
+        elif not is_of(user, text):
+            kept.add((place, position, text))
+    return kept
 
 
 @pytest.mark.slow
@@ -157,5 +190,5 @@ async def test_nothing_of_an_erased_person_remains_and_every_other_row_does(tmp_
         for user in chance.sample(IDS, 2):
             before = await contents(client, chains.topics, chains.tables)
             await erase(client, user, "orders", "profiles")
-            assert await contents(client, chains.topics, chains.tables) == {row for row in before if not is_of(user, row[2])}
+            assert await contents(client, chains.topics, chains.tables) == without(user, before)
             assert holding(tmp_path, f"person-{user}.".encode()) == []
