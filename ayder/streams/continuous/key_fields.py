@@ -6,7 +6,7 @@ record key, so the records decide. The evidence is the person's own records, and
 * A field *mirrors* the key if it equals the key in every record that has both. If no record has a key, every field does, because
   only their fields can then say whose they are.
 * A field is *exclusive* if it has the person's key in all their records that have it, and in nobody else's. This also works in a
-  topic whose records have been given other keys.
+  topic whose records have been given other keys. If nobody else's record has both a key and the field, one of theirs is enough.
 
 Rows that are keyed by a field that mirrors are erased by key. For groups, which cannot be recomputed from one person's records,
 either is enough.
@@ -56,6 +56,7 @@ class _Field:
     has_matched_key: bool = False
     has_differed_from_key: bool = False
     has_named_person: bool = False
+    is_used_by_others: bool = False
     is_shared: bool = False
     """Whether one of the person's records has had another value, or someone else's the person's key."""
     is_nested: bool = False
@@ -106,6 +107,7 @@ class _Evidence:
             field.has_matched_key |= key in texts
             field.has_differed_from_key |= key not in texts
             field.has_named_person |= is_own and names_person
+            field.is_used_by_others |= not is_own
             field.is_shared |= is_own != names_person
 
 
@@ -145,5 +147,7 @@ async def key_fields(
     mirroring = {path for path, field in fields.items() if field.has_matched_key and not field.has_differed_from_key}
     if not has_record_keys:
         mirroring.clear()
-    exclusive = {path for path, field in fields.items() if field.has_named_person and not field.is_shared}
+    exclusive = {
+        path for path, field in fields.items() if field.has_named_person and not (field.is_shared and field.is_used_by_others)
+    }
     return KeyFields(mirroring - nested, mirroring | exclusive, nested)

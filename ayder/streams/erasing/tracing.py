@@ -85,6 +85,8 @@ class Tracer:
     """By output, the writers that read none of the erased data."""
     _joins: list[TopicLink] = attrs.field(factory=list, init=False)
     """The pipelines that join the person's records to those of their source."""
+    _key_measures: dict[Place, set[str]] = attrs.field(factory=dict, init=False)
+    """By topic, the names of the measures that an earlier query has made of a field that holds the key."""
     _searches: dict[tuple[int, frozenset[bytes]], Found] = attrs.field(factory=dict, init=False)
     _samples: dict[int, list[Columns]] = attrs.field(factory=dict, init=False)
 
@@ -331,6 +333,8 @@ class Tracer:
         """Follow the groups that are the person's. The others are not copies of any one record."""
         paths = stored_fields(spec)
         fields = await self._key_fields(source_id, route, paths)
+        measures = self._key_measures.get(source_id, set())
+        fields.of_groups.update(path for path in paths if not measures.isdisjoint([*field_names([path]), path.split(".")[-1]]))
         self._findings.note_fields(route.incarnation, paths, fields.of_groups)
         await self._clean_table(route, self._keys, fields.of_groups)
 
@@ -343,6 +347,9 @@ class Tracer:
         is_nested = not fields.nested.isdisjoint(group_by)
         erased = ErasedKeys.of_keys(self._keys)
         in_measures = {name: erased for name, path in shown_fields(spec).items() if path in fields.of_groups.difference(group_by)}
+        if in_measures and not fields.is_assumed:
+            for place in self._routes.downstream(route.link.output_ids):
+                self._key_measures.setdefault(place, set()).update(in_measures)
         for output_id in route.link.output_ids:
             self._findings.reach(output_id)
             has_rival = any(_may_write_same_groups(inflow.route, spec) for inflow in self._foreign.get(output_id, ()))

@@ -96,6 +96,16 @@ async def test_no_measure_keeps_the_key(client, tmp_path, topics, ann, bob):
     assert list(await table(client, "h")) == ["2"]
 
 
+async def test_a_measure_that_shows_the_key_holds_it_for_the_next_query(client):
+    await send(client, order(7, 3, 2), order(1, 3, 3), topic="orders")
+    measures = [{"op": op, "field": "user"} for op in ("first", "last")]
+    await query(client, "g", "orders", {"topic": "g"}, aggregate={"group_by": ["shop"], "measures": measures})
+    await query(client, "copy", "g", {"topic": "copy"})
+    await query(client, "h", "copy", {"kv": "h"}, aggregate={"group_by": ["first_user"]})
+    await erase(client, 7)
+    assert list(await table(client, "h")) == ["first_user=1"]
+
+
 async def test_a_measure_that_may_equal_the_key_by_chance_is_kept_and_reported(client):
     await send(client, {"value": '{"amount":7}'}, topic="other")
     await query(client, "g", "other", {"topic": "out"}, aggregate={"measures": [{"op": "max", "field": "amount"}]})
