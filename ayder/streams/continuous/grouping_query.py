@@ -283,6 +283,7 @@ class GroupingQuery(QueryOperator):
     def _take_effects(self) -> Effects:
         effects = Effects(late=self.late_records.take_copies())
         self._delete_merged_sessions(effects)
+        self._rows.assign_keys(self._grouping.changed.values(), effects)
         self._reset_growth()
         self._emit_closed(effects)
         self._save_changed(effects)

@@ -96,6 +96,7 @@ def _merge(store: KvStateMachine, incarnation: int, spec: StreamQuery, twins: li
             kept.absorb(other)
             state.absorb(other.number, into=kept.number)
             state.delete(other.number, effects.state)
+        rows.track(kept)
         state.save(kept, effects.state)
         rows.write(kept, effects, to_topic=False)
 
