@@ -169,7 +169,7 @@ export interface ConsumeOptions {
   keyPrefix?: string;
   /** Only the records with one of these header values, as in `type:order.*,refund.made`. */
   header?: string;
-  /** Whether to pass erased records, which are empty, without calling the handler. Default: false. */
+  /** Whether to pass erased records, which are empty, without calling the handler. Default: true. */
   skipErased?: boolean;
   /**
    * The time between commits, which then do not hold up the next page. After a kill, the records since the last commit are
