@@ -77,6 +77,8 @@ export interface MessageFields {
   priority?: number;
   /** The time before which queues do not deliver the record. */
   delayMs?: number;
+  /** Whether the record deletes its key from tables. A `null` value with a key always does. */
+  tombstone?: boolean;
 }
 
 export interface Message extends MessageFields {
