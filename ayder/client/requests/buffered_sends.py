@@ -14,6 +14,10 @@ from __future__ import annotations
 from contextvars import ContextVar
 from typing import Protocol
 
+from ayder.client.requests.plans import Pause, Plan
+
+_POLL_S = 0.001
+
 
 class Entry(Protocol):
     """A record in a producer's buffer."""
@@ -45,17 +49,39 @@ class BufferedSends:
         self._added: dict[Buffer, Entry] = {}
         """The newest record in each buffer, since the last call of ``begin_flush``."""
         self._awaited: dict[Buffer, Entry] = {}
+        self._moves = 0
+        """Rises when ``begin_flush`` starts and ends. While it is odd, a record may be in neither of those."""
 
     def add(self, buffer: Buffer, entry: Entry) -> None:
         self._added[buffer] = entry
 
     def begin_flush(self) -> None:
         """Have the records that were added so far sent at once. ``is_flushing`` ignores later ones."""
-        while self._added:
-            buffer, entry = self._added.popitem()
-            if not entry.is_stored:
-                self._awaited[buffer] = entry
-                buffer.hurry()
+        self._moves += 1
+        try:
+            while self._added:
+                buffer, entry = self._added.popitem()
+                if not entry.is_stored:
+                    self._awaited[buffer] = entry
+                    buffer.hurry()
+        finally:
+            self._moves += 1
+
+    def flush(self) -> Plan[None]:
+        """Wait until the records that were added so far are stored. Raises a failure that the program has not seen."""
+        while True:
+            moves = self._moves
+            newest = self._awaited.copy() | self._added.copy()
+            if moves % 2 == 0 and moves == self._moves:
+                break
+            yield Pause(_POLL_S)
+        for buffer, entry in newest.items():
+            buffer.hurry()
+            while not (entry.is_stored or buffer.failure or buffer.is_suspended):
+                yield Pause(_POLL_S)
+        for buffer in [*self.failed.copy(), *[buffer for buffer, entry in newest.items() if not entry.is_stored]]:
+            if buffer.failure is not None and not buffer.is_failure_seen:
+                raise buffer.failure
 
     def is_flushing(self) -> bool:
         """Return whether any of those records is still on its way. Producers that could not store theirs join ``failed``."""
@@ -77,3 +103,9 @@ class BufferedSends:
 
 
 current_sends = ContextVar[BufferedSends | None]("ayder.current_sends", default=None)
+
+
+def flush_current_sends() -> Plan[None]:
+    """In a handler, wait for the records that it has given to producers."""
+    if (sends := current_sends.get()) is not None:
+        yield from sends.flush()
