@@ -42,7 +42,7 @@ def select(store: Store, jobs: Sequence[Document], options: Options) -> Selectio
 
 
 def warn_and_confirm(expired: Sequence[Document], options: Options) -> None:
-    """Name the runs. On a terminal, raise ``CommandExit`` unless they are skipped or the user agrees, as with ``--yes``."""
+    """Name the runs. Raise ``CommandExit`` unless they are skipped or the user agrees, as with ``--yes``."""
     if not expired:
         return
     runs = counted(len(expired), "workflow")
@@ -56,5 +56,5 @@ def warn_and_confirm(expired: Sequence[Document], options: Options) -> None:
         return
 
     say("--skip-expired leaves such workflows dead")
-    if can_ask() and not options.yes and not agrees("Redrive them anyway?"):
-        raise CommandExit(REFUSED, "nothing was redriven")
+    if not (options.yes or options.force) and not (can_ask() and agrees("Redrive them anyway?")):
+        raise CommandExit(REFUSED, "nothing was redriven; --yes runs their steps again")
