@@ -2,8 +2,7 @@
 
 A numeric cell becomes a number, an empty cell ``null``, and any other cell a string, with these exceptions:
 
-* In a column that contains codes such as ``007`` or ``A12``, integers remain strings, so that all its codes have the same
-  type. Its other numbers, such as ``414.10``, get a warning.
+* In a column that also contains text, such as ``007`` or ``2.0.1``, every cell remains a string, as it was written.
 * A long number, such as ``1,234,567,890``, is a number if the request names the format, unless the column has nothing but IP
   addresses. If the format was detected, the column must also have a shorter number with thousands separators.
 * A column that contains only true and false becomes boolean.
@@ -27,7 +26,6 @@ FieldKind = Literal["text", "required text", "date", "timestamp"]
 """The schema field types that affect how a cell is parsed. Required text is not nullable, so an empty cell is ``""``."""
 TEXT_KINDS: Final = ("text", "required text")
 
-_CODE: Final = re.compile(r"0[0-9]+|[A-Za-z][A-Za-z._/-]*[0-9][A-Za-z0-9._/-]*", re.ASCII)
 _BOOLEANS: Final = {"true": True, "false": False}
 """Boolean cells in lower case. Excel writes TRUE and Python writes True."""
 _MARKERS: Final = frozenset(
@@ -76,8 +74,6 @@ class Column:
         """The first boolean, the first marker and the first number that may be a spreadsheet date, or empty strings."""
         self._lists: dict[tuple[bool, bool], str] = {}
         """The first number that could also be a list of integers, by its ``number_formats``."""
-        self._code = ""
-        """The first code, or an empty string."""
         self._number = number_reader("json", reads_long_numbers=False)
         self._may_be_dates = kind is None and bool(_DATE_NAME.search(_WORD_START.sub(" ", name)))
         self._serial_in_timestamp = ""
@@ -98,10 +94,7 @@ class Column:
                 self._examples.setdefault(_shape(cell, formats), cell)
                 if "," in cell and any(formats) and formats not in self._lists and _INTEGER_LIST.fullmatch(cell):
                     self._lists[formats] = cell
-                if not any(formats):
-                    if not self._code and _CODE.fullmatch(cell):
-                        self._code = cell
-                elif self._may_be_dates:
+                if any(formats) and self._may_be_dates:
                     self._may_be_dates = bool(_SERIAL.fullmatch(cell))
                     self._serial = self._serial or cell
 
@@ -146,21 +139,19 @@ class Column:
             return lambda cell: _BOOLEANS.get(cell.lower())
         if self._drops_markers and self._has_missing_values():
             return lambda cell: None if cell.lower() in _MARKERS else plain(cell)
-        if self._code:
-            return lambda cell: cell if cell.isdecimal() else plain(cell)
+        if self._text():
+            return lambda cell: cell or None
         return plain
 
-    def date_warning(self) -> str:
-        """Return a warning if the schema takes a number for a time since 1970, or else an empty string."""
+    def date_problem(self) -> str:
+        """Return an error message if the schema would take a number for a time since 1970, or else an empty string."""
         column = f"column {self.name[:_MAX_QUOTED_CHARACTERS]!r}"
         if cell := self._serial_in_timestamp:
-            return (
-                f"{column}: {cell} is stored as a time in 1970; if it is a spreadsheet date, format it as in 2026-03-01T00:00:00Z"
-            )
+            return f"{column}: {cell} would be a time in 1970; if it is a spreadsheet date, format it as in 2026-03-01T00:00:00Z"
         cell = next(filter(self._number, self._examples.values()), "")
         if cell and self.kind == "date":
             return (
-                f"{column}: {cell[:_MAX_QUOTED_CHARACTERS]} is read as days since 1970, but a spreadsheet counts from 1900; "
+                f"{column}: {cell[:_MAX_QUOTED_CHARACTERS]} would be days since 1970, but a spreadsheet counts from 1900; "
                 "write dates as in 2026-03-01"
             )
         return ""
@@ -180,8 +171,6 @@ class Column:
             return
         column = f"column {self.name[:_MAX_QUOTED_CHARACTERS]!r}"
         numbers = list(filter(self._number, self._examples.values()))
-        if self._code:
-            numbers = [cell for cell in numbers if not cell.isdecimal()]
         text = self._text()
         long_format = long_number_format(text)
 
@@ -190,15 +179,10 @@ class Column:
                 f"{column}: {self._marker!r} looks like a missing value, and makes SQL treat the column as text; pass "
                 "missing=null to store it as null"
             )
-        elif numbers and self._code:
-            yield (
-                f"{column} mixes codes such as {self._code[:_MAX_QUOTED_CHARACTERS]!r} with cells such as {numbers[0]!r}, which "
-                "become numbers, so 1.10 equals 1.1; if they are codes too, send the rows as JSON with the codes in quotes"
-            )
         elif long_format and not _IP_ADDRESS.fullmatch(text):
             yield f"{column} has cells such as {text!r}, which stay text; if they are numbers, pass decimal={long_format}"
-        elif numbers and text:
-            yield f"{column} mixes numbers with text such as {text[:_MAX_QUOTED_CHARACTERS]!r}, so SQL will treat it all as text"
+        elif numbers and text and not text.isdecimal():
+            yield f"{column} mixes numbers with text such as {text[:_MAX_QUOTED_CHARACTERS]!r}, so it is all text"
         elif _WITH_UNIT.fullmatch(text):
             yield f"{column} has amounts such as {text!r}, which stay text; remove the unit to get numbers"
         elif len(text) <= _MAX_QUOTED_CHARACTERS and _OTHER_GROUPING.fullmatch(text):

@@ -124,7 +124,7 @@ def detect_format(rows: Iterable[tuple[int, Sequence[str]]], names: Sequence[str
                 first[kind] = f"line {line}: {name!r} is {cell}"
     if "point" in first and ("comma" not in first or delimiter == ","):
         return "point"
-    if "comma" in first and "point" not in first:
+    if "comma" in first and "point" not in first and delimiter != ",":  # between commas, "2,3" may as well be a list
         return "comma"
     if not first:
         unambiguous = informal - {"either"}

@@ -101,12 +101,14 @@ def csv_objects(
     for column in columns:
         column.set_format(number_format, is_detected=decimals is None)
     readers = [(column.name, column.reader()) for column in columns]
+    for column in columns:
+        if problem := column.date_problem():
+            raise ValueError(problem)
     # Semicolons are the delimiter of locales with a decimal comma, so there only quotes suggest that 2,2 is not a number.
     may_have_lists = decimals is None and (delimiter != ";" or source.has_quoted_list)
     warnings = [warning for column in columns if may_have_lists and (warning := column.list_warning())]
     warnings += [warning for column in columns for warning in column.warnings()]
-    date_warnings = [warning for column in columns if (warning := column.date_warning())]  # each must name its field
-    for warning in date_warnings + warnings[:_MAX_WARNINGS]:
+    for warning in warnings[:_MAX_WARNINGS]:
         warn(warning)
     if len(warnings) > _MAX_WARNINGS:
         warn(f"there are {len(warnings) - _MAX_WARNINGS} more warnings like these")
