@@ -17,7 +17,7 @@ from typing import Final
 
 from ayder.formats.json_documents import is_unfinished, without_surrogates
 from ayder.formats.record_files import InvalidFile, check_utf8, json_values, lines_start_with_objects, unquoted
-from ayder.formats.stray_lines import find_stray_line, may_have_comment, starts_like_json
+from ayder.formats.stray_lines import find_document, find_stray_line, may_have_comment, starts_like_json
 
 _READ_BYTES: Final = 1 << 18
 _READ_AHEAD_BYTES: Final = 8 << 20
@@ -56,6 +56,14 @@ class LineCheck:
                 raise InvalidFile(problem)
             self._has_warned = True
             self._warn(f"{problem}; every line is stored as a record, as with --lines")
+
+
+def require_no_document(text: bytes, lines: list[bytes]) -> None:
+    """Raise ``InvalidFile`` if a whole input that is not valid JSON has an indented value, as the API does."""
+    if lines_start_with_objects(text.rstrip(), text.rstrip().count(b"\n")) and not may_have_comment(text.rstrip()):
+        return
+    if b'":' in text and (stray := find_stray_line(lines)) and find_document(lines, splits_arrays=True) is not None:
+        raise InvalidFile(f"line {stray.position + 1} {stray.problem}")
 
 
 def read_ahead(descriptor: int, beginning: bytes = b"") -> tuple[bytes, bool]:
