@@ -20,6 +20,12 @@ handler which it has abandoned can no longer commit.
 else of the topics that existed before. A heartbeat with an earlier leader's sequence may have been delayed for any time. It
 therefore only gets a new sequence, and the member is admitted when it repeats that.
 
+**A lapsed member** has lost its lease, or has left because its handler was slow. It may still commit in a partition until that is
+offered to another member, or is reset. Otherwise a record whose handler outlasts the lease would be repeated for ever.
+
+**A filter** makes a member commit past the other records, so members of the same topics must have the same one. A newcomer with
+another gets nothing. It is refused once its *rival* has sent a heartbeat, and so has shown that it was not killed.
+
 **A reset** of a partition's offset makes its owner's position *void*. The owner's commits are then ignored, and it must release
 the partition before it gets it again. Every node notes the resets that it applies, in case it leads before the owner has heard.
 """
@@ -42,6 +48,7 @@ LEASE_MS: Final = 10_000
 _MARGIN_MS: Final = 100
 """How much longer than a lease the leader waits, because a member's clock may run slower than its own."""
 _MAX_RESETS: Final = 10_000
+_MAX_LAPSED_PARTITIONS: Final = 100_000
 _MAX_TIMED_OUT_GROUPS: Final = 10_000
 _PROVISIONAL: Final = 0
 """Replaces the applied index in the sequence that a new leader gives to a member before it admits it."""
@@ -58,6 +65,8 @@ class Heartbeat(NamedTuple):
     holds: Assignment
     arrived_ms: int
     """When the request arrived. At any later time, another node may already lead and have renewed other members' leases."""
+    filter: str = ""
+    """Identifies the member's filter, or its lack of one. It is empty if the client does not say."""
 
 
 class Offer(NamedTuple):
@@ -70,7 +79,7 @@ class Offer(NamedTuple):
     """Whether the member is not admitted until its next heartbeat."""
     awaits_recovery: bool = False
     awaits_owner: bool = False
-    """Whether a part of its share must first be released by its owner."""
+    """Whether a part of its share must first be released by its owner, or by one that may have been killed."""
 
 
 @attrs.define(eq=False)
@@ -78,6 +87,10 @@ class Member:
     name: str
     token: str
     topics: Topics = ()
+    filter: str = ""
+    is_accepted: bool = False
+    """Whether its filter has been found to be that of the other members."""
+    joined_ms: int = 0
     seen_ms: int = 0
     last_sequence: Stamp | None = None
     """The sequence of the newest heartbeat."""
@@ -89,6 +102,12 @@ class Member:
     @property
     def partitions(self) -> frozenset[int]:
         return self.held.uids | self.offer.assignment.uids
+
+    def reads_with(self, committer: Committer, uid: int) -> bool:
+        return any(each.stamp == committer.stamp and uid in each.uids for each in (self.held, self.offer.assignment))
+
+    def reads_any(self, topics: Topics) -> bool:
+        return not dict(self.topics).keys().isdisjoint(dict(topics))
 
     def has_expired(self, now_ms: int) -> bool:
         return now_ms >= self.seen_ms + LEASE_MS + _MARGIN_MS
@@ -128,6 +147,8 @@ class Members:
         self._responses = 0
         self._resets = OrderedDict[tuple[str, int], int]()
         """By group and partition, the applied index just before the most recent resets."""
+        self._lapsed = OrderedDict[tuple[str, int], Member]()
+        """By group and partition, the lapsed members that nobody has replaced."""
         self._timeouts = OrderedDict[str, int]()
         """By group, how many of the members that left last did so because their handler had timed out."""
 
@@ -138,6 +159,7 @@ class Members:
         self._by_age.clear()
         self._per_token.clear()
         self._timeouts.clear()
+        self._lapsed.clear()
         self._recovered_at_ms = now_ms + LEASE_MS + _MARGIN_MS
         self._inherited_index = applied_index
         self._first_new_topic_id = next_topic_id
@@ -158,6 +180,8 @@ class Members:
                 return Offer(beat.holds, self._stamp(_PROVISIONAL), min(lease_ms, LEASE_MS), is_provisional=True)
             member = self._admit(beat)
 
+        if not member.is_accepted and self._has_rival(member, beat):
+            beat = beat._replace(topics=())
         if member.last_sequence is None or member.last_sequence < beat.sequence:
             if beat.holds not in (member.held, member.offer.assignment, NOTHING):
                 raise _lease_lost(beat.name)
@@ -169,7 +193,27 @@ class Members:
     def leave(self, group: str, name: str, token: str, *, has_timed_out: bool = False) -> None:
         """Release a member's partitions. Raises ``AyderError`` (forbidden)."""
         if (member := self._find(group, name, token)) is not None:
-            self._remove(group, member, has_timed_out=has_timed_out)
+            self._remove(group, member, has_lapsed=has_timed_out, has_timed_out=has_timed_out)
+
+    def has_peers(self, group: str, name: str) -> bool:
+        """Return whether another member could take any partition of this one. A provisional member has none."""
+        if (member := self._by_age.get((group, name))) is None:
+            return False
+        return any(each is not member and each.reads_any(member.topics) for each in self._groups[group].members.values())
+
+    def _has_rival(self, member: Member, beat: Heartbeat) -> bool:
+        """Return whether a newcomer must wait for a silent member with another filter. Raises if such a member is alive."""
+        others = self._groups[beat.group].members.values() if member.filter and not member.held.uids else ()
+        rivals = [each for each in others if each.filter not in ("", member.filter) and each.reads_any(beat.topics)]
+        if alive := next((each for each in rivals if each.seen_ms > member.joined_ms), None):
+            self._remove(beat.group, member)
+            raise AyderError(
+                ErrorCode.CONDITION_FAILED,
+                f"the member {alive.name} reads as group {beat.group} with another filter, so each would skip the other's "
+                "records; use a group for each filter",
+            )
+        member.is_accepted = not rivals
+        return bool(rivals)
 
     def _stamp(self, applied_index: int) -> Stamp:
         self._responses += 1
@@ -196,7 +240,7 @@ class Members:
         if self._per_token[beat.token] >= self._max_per_token:
             problem = f"the limit of {self._max_per_token} group members for each token (topics.max_members_per_token) is reached"
             raise LimitReached(Resource.GROUP_MEMBERS, ErrorCode.OVERLOADED, problem)
-        member = Member(beat.name, beat.token, held=beat.holds)
+        member = Member(beat.name, beat.token, filter=beat.filter, joined_ms=beat.arrived_ms, held=beat.holds)
         group = self._groups.setdefault(beat.group, _Group())
         group.members[member.name] = self._by_age[beat.group, member.name] = member
         group.shares = None
@@ -229,6 +273,9 @@ class Members:
             due = {uid for uid in due if topic_of(uid) not in withheld}
         available = frozenset([uid for uid in due - member.void if group.owners.get(uid, member.name) == member.name])
 
+        owners = () if available else (group.members[name] for name in set(group.owners.values()))
+        may_follow_a_kill = any(each.seen_ms <= member.joined_ms and each.reads_any(member.topics) for each in owners)
+
         # An unchanged set keeps its stamp, or the member would start again for nothing.
         assignment = member.held
         if available != assignment.uids:
@@ -238,23 +285,25 @@ class Members:
             stamp,
             LEASE_MS,
             awaits_recovery=any(uid < first_known_uid and uid not in available for uid in share),
-            awaits_owner=available != due,
+            awaits_owner=available != due or may_follow_a_kill or not member.is_accepted,
         )
         group.release(member, owned_before - member.partitions)
         group.owners.update(dict.fromkeys(available, member.name))
+        for uid in available - owned_before:
+            self._lapsed.pop((beat.group, uid), None)
 
     def _expire(self, now_ms: int) -> None:
         while self._by_age:
             (group, _), oldest = next(iter(self._by_age.items()))
             if not oldest.has_expired(now_ms):
                 return
-            self._remove(group, oldest)
+            self._remove(group, oldest, has_lapsed=True)
 
     def forget_expired(self, now_ms: int) -> None:
         """Free the memory of silent members. It spares any that a heartbeat which has already arrived may still find alive."""
         self._expire(now_ms - LEASE_MS)
 
-    def _remove(self, group_name: str, member: Member, *, has_timed_out: bool = False) -> None:
+    def _remove(self, group_name: str, member: Member, *, has_lapsed: bool = False, has_timed_out: bool = False) -> None:
         earlier_timeouts = self._timeouts.pop(group_name, 0)
         if has_timed_out:
             self._timeouts[group_name] = earlier_timeouts + 1
@@ -262,6 +311,11 @@ class Members:
                 self._timeouts.popitem(last=False)
 
         group = self._groups[group_name]
+        if has_lapsed:
+            for uid in member.partitions - member.void:
+                self._lapsed[group_name, uid] = member
+            while len(self._lapsed) > _MAX_LAPSED_PARTITIONS:
+                self._lapsed.popitem(last=False)
         group.release(member, member.partitions)
         group.shares = None
         del group.members[member.name]
@@ -284,12 +338,14 @@ class Members:
         if is_inherited or term > self.term:
             text = f"the leader has changed, and needs a heartbeat from the member {committer.name!r} first; nothing happened"
             raise AyderError(ErrorCode.MEMBER_UNKNOWN, text)
-        if member is None or uid in member.void:
+        member = member or self._lapsed.get((group, uid))
+        if member is None or (member.name, member.token) != (committer.name, token) or uid in member.void:
             return False
-        return any(each.stamp == committer.stamp and uid in each.uids for each in (member.held, member.offer.assignment))
+        return member.reads_with(committer, uid)
 
     def note_reset(self, group: str, uid: int, applied_index: int) -> None:
         """Make the position of a partition's owner void. Call this when a reset is submitted, and again when it is applied."""
+        self._lapsed.pop((group, uid), None)
         self._resets[group, uid] = applied_index
         self._resets.move_to_end((group, uid))
         if len(self._resets) > _MAX_RESETS:
@@ -301,6 +357,8 @@ class Members:
     def note_removal(self, group: str) -> None:
         """Make the positions of a deleted group's owners void, also in the partitions that have no commit to reset."""
         self._timeouts.pop(group, None)
+        for key in [key for key in self._lapsed if key[0] == group]:
+            del self._lapsed[key]
         state = self._groups.get(group, _Group())
         for uid, name in state.owners.items():
             state.members[name].void.add(uid)

@@ -180,8 +180,8 @@ export interface ConsumeOptions {
   commitIntervalMs?: number;
   /** The maximum number of records in one response. Default: 100, or the size of a larger batch, up to 1,000. */
   pageSize?: number;
-  /** Whether to divide the partitions among the group's running consumers. Default: false. */
-  share?: boolean;
+  /** A group's running consumers always divide its partitions, and need the same filter. */
+  share?: true;
   /**
    * With `share`, the time after which a running handler loses the partitions. It is not interrupted, and the consumer joins
    * again when it returns. With retries, the call is abandoned instead, and counts as an attempt. Default: 300,000.
