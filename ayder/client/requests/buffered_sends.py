@@ -7,12 +7,16 @@ An async producer stores nothing while its event loop is stopped, as it is betwe
 Such a producer is not waited for.
 
 A producer that fails stays *failed* here until the program has seen its error and the handler has not raised it.
+
+A worker has a ``BufferedSends`` for each job, which *owns* the records that the running handler sends. If a node rejects one of
+those, the producer drops the job's unsent records and goes on, and only that job fails.
 """
 
 from __future__ import annotations
 
 from contextvars import ContextVar
-from typing import Protocol
+from dataclasses import dataclass, field
+from typing import Any, Protocol
 
 from ayder.client.requests.plans import Pause, Plan
 
@@ -22,7 +26,7 @@ _POLL_S = 0.001
 class Entry(Protocol):
     """A record in a producer's buffer."""
 
-    is_stored: bool
+    is_done: bool
 
 
 class Buffer(Protocol):
@@ -41,10 +45,22 @@ class Buffer(Protocol):
         """Send the queued records without lingering."""
 
 
+@dataclass(slots=True)
+class Rejection:
+    """Why a producer has dropped some of a job's records."""
+
+    error: Exception
+    messages: list[Any] = field(default_factory=list)
+    is_seen: bool = False
+
+
 class BufferedSends:
     """Any thread may call ``add``. Each method changes a collection in single atomic steps, so there is no lock."""
 
-    def __init__(self) -> None:
+    def __init__(self, *, owns_records: bool = False) -> None:
+        self.owns_records = owns_records
+        """Whether a job's handler is running. A task that outlives it has no job that could fail."""
+        self.rejections: dict[Buffer, Rejection] = {}
         self.failed: set[Buffer] = set()
         self._added: dict[Buffer, Entry] = {}
         """The newest record in each buffer, since the last call of ``begin_flush``."""
@@ -61,7 +77,7 @@ class BufferedSends:
         try:
             while self._added:
                 buffer, entry = self._added.popitem()
-                if not entry.is_stored:
+                if not entry.is_done:
                     self._awaited[buffer] = entry
                     buffer.hurry()
         finally:
@@ -77,16 +93,19 @@ class BufferedSends:
             yield Pause(_POLL_S)
         for buffer, entry in newest.items():
             buffer.hurry()
-            while not (entry.is_stored or buffer.failure or buffer.is_suspended):
+            while not (entry.is_done or buffer.failure or buffer.is_suspended):
                 yield Pause(_POLL_S)
-        for buffer in [*self.failed.copy(), *[buffer for buffer, entry in newest.items() if not entry.is_stored]]:
+        for buffer in [*self.failed.copy(), *[buffer for buffer, entry in newest.items() if not entry.is_done]]:
             if buffer.failure is not None and not buffer.is_failure_seen:
                 raise buffer.failure
+        for rejection in self.rejections.copy().values():
+            if not rejection.is_seen:
+                raise rejection.error
 
     def is_flushing(self) -> bool:
         """Return whether any of those records is still on its way. Producers that could not store theirs join ``failed``."""
         for buffer, entry in self._awaited.copy().items():
-            if entry.is_stored:
+            if entry.is_done:
                 del self._awaited[buffer]
             elif buffer.failure is not None:
                 self.failed.add(buffer)
