@@ -21,7 +21,8 @@ else of the topics that existed before. A heartbeat with an earlier leader's seq
 therefore only gets a new sequence, and the member is admitted when it repeats that.
 
 **A lapsed member** has lost its lease, or has left because its handler was slow. It may still commit in a partition until that is
-offered to another member, or is reset. Otherwise a record whose handler outlasts the lease would be repeated for ever.
+reset, or a record whose handler outlasts the lease would be repeated for ever. Its transactions count only until the partition
+is offered to another member, because they must happen once. A plain commit only moves the offset past handled records.
 
 **A filter** makes a member commit past the other records, so members of the same topics must have the same one. A newcomer with
 another gets nothing. It is refused once its *rival* has sent a heartbeat, and so has shown that it was not killed.
@@ -49,6 +50,7 @@ _MARGIN_MS: Final = 100
 """How much longer than a lease the leader waits, because a member's clock may run slower than its own."""
 _MAX_RESETS: Final = 10_000
 _MAX_LAPSED_PARTITIONS: Final = 100_000
+_MAX_LAPSED_IN_PARTITION: Final = 16
 _MAX_TIMED_OUT_GROUPS: Final = 10_000
 _PROVISIONAL: Final = 0
 """Replaces the applied index in the sequence that a new leader gives to a member before it admits it."""
@@ -98,6 +100,8 @@ class Member:
     offer: Offer = Offer(NOTHING, NO_STAMP, 0)
     void: set[int] = attrs.Factory(set)
     """The partitions of ``held`` and ``offer`` in which it may not commit."""
+    taken: set[int] = attrs.Factory(set)
+    """The partitions that have been offered to others since it lapsed."""
 
     @property
     def partitions(self) -> frozenset[int]:
@@ -147,8 +151,8 @@ class Members:
         self._responses = 0
         self._resets = OrderedDict[tuple[str, int], int]()
         """By group and partition, the applied index just before the most recent resets."""
-        self._lapsed = OrderedDict[tuple[str, int], Member]()
-        """By group and partition, the lapsed members that nobody has replaced."""
+        self._lapsed = OrderedDict[tuple[str, int], list[Member]]()
+        """By group and partition, the members that have lapsed since its last reset."""
         self._timeouts = OrderedDict[str, int]()
         """By group, how many of the members that left last did so because their handler had timed out."""
 
@@ -290,7 +294,8 @@ class Members:
         group.release(member, owned_before - member.partitions)
         group.owners.update(dict.fromkeys(available, member.name))
         for uid in available - owned_before:
-            self._lapsed.pop((beat.group, uid), None)
+            for lapsed in self._lapsed.get((beat.group, uid), ()):
+                lapsed.taken.add(uid)
 
     def _expire(self, now_ms: int) -> None:
         while self._by_age:
@@ -313,7 +318,7 @@ class Members:
         group = self._groups[group_name]
         if has_lapsed:
             for uid in member.partitions - member.void:
-                self._lapsed[group_name, uid] = member
+                self._lapsed[group_name, uid] = [*self._lapsed.pop((group_name, uid), ()), member][-_MAX_LAPSED_IN_PARTITION:]
             while len(self._lapsed) > _MAX_LAPSED_PARTITIONS:
                 self._lapsed.popitem(last=False)
         group.release(member, member.partitions)
@@ -327,7 +332,7 @@ class Members:
             del self._per_token[member.token]
 
     # -- commits --------------------------------------------------------------------------------------------------
-    def may_commit(self, group: str, committer: Committer, token: str, uid: int, now_ms: int) -> bool:
+    def may_commit(self, group: str, committer: Committer, token: str, uid: int, now_ms: int, *, is_plain: bool = False) -> bool:
         """Return whether a member still owns a partition, as it did when it read the records.
 
         Raises ``AyderError`` if this leader cannot know that yet (member_unknown), or the member is another token's (forbidden).
@@ -338,8 +343,9 @@ class Members:
         if is_inherited or term > self.term:
             text = f"the leader has changed, and needs a heartbeat from the member {committer.name!r} first; nothing happened"
             raise AyderError(ErrorCode.MEMBER_UNKNOWN, text)
-        member = member or self._lapsed.get((group, uid))
-        if member is None or (member.name, member.token) != (committer.name, token) or uid in member.void:
+        lapsed = (each for each in self._lapsed.get((group, uid), ()) if (each.name, each.token) == (committer.name, token))
+        member = member or next(lapsed, None)
+        if member is None or uid in member.void or (uid in member.taken and not is_plain):
             return False
         return member.reads_with(committer, uid)
 
