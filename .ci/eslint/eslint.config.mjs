@@ -4,11 +4,12 @@ import js from "@eslint/js";
 import globals from "globals";
 
 const BROWSER_SCRIPTS = ["ayder/**/*.js", "tests/**/*.js"];
+const NODE_CLIENT = ["ayder/http/javascript/ayder.js", "ayder/http/javascript/client/*.js"];
 
 export default [
   { ignores: ["build/", "dist/", "examples/node/generated/build/", "**/site-packages/"] },
   js.configs.recommended,
-  { files: BROWSER_SCRIPTS, languageOptions: { globals: globals.browser } },
-  { files: ["**/*.mjs"], languageOptions: { globals: globals.nodeBuiltin } },
+  { files: BROWSER_SCRIPTS, ignores: NODE_CLIENT, languageOptions: { globals: globals.browser } },
+  { files: ["**/*.mjs", ...NODE_CLIENT], languageOptions: { globals: globals.nodeBuiltin } },
   { files: ["**/*.cjs"], languageOptions: { globals: globals.node } },
 ];

@@ -82,7 +82,7 @@ def test_python_has_the_options_of_the_table():
 
 
 def test_javascript_takes_the_options_of_the_table():
-    source = source_between("ayder/http/javascript/ayder.js", "async consumeBatches(", "rejectUnknown(unknown)")
+    source = source_between("ayder/http/javascript/client/client.js", "async consumeBatches(", "rejectUnknown(unknown)")
     patterns = re.findall(r"(?:const |handle, )\{ (.*, \.\.\.\w+) \} =", source)
     assert {name for pattern in patterns for name in re.findall(r"(?:^|, )(\w+)", pattern)} == names_in("javascript")
 

@@ -73,8 +73,8 @@ def test_the_command_line_sets_it(ayder, ayder_node, tmp_path, monkeypatch, acti
 
 @each_field
 def test_the_javascript_client_declares_and_sends_it(field):
-    option = setting_of(field, "work() in http/javascript/ayder.js").javascript
-    sent = source_between("javascript/ayder.js", "const settings = {", "};").split(",")
+    option = setting_of(field, "work() in http/javascript/client/client.js").javascript
+    sent = source_between("javascript/client/client.js", "const settings = {", "};").split(",")
     assert (field if option == field else f"{field}: {option}") in [entry.strip() for entry in sent]
     assert f"  {option}?: " in source_between("javascript/ayder.d.ts", "interface WorkOptions", "\n}")
 

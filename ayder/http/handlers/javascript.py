@@ -6,13 +6,14 @@ from pathlib import Path
 from typing import Final
 
 from ayder.http.context import Context
+from ayder.http.handlers.shared.module_bundle import bundle
 from ayder.http.handlers.shared.static_files import ANY_ORIGIN, StaticFile
 from ayder.http.messages import HandlerResult, Request
 from ayder.http.router import Route
 
 _DIRECTORY: Final = Path(__file__).parents[1] / "javascript"
 _SUBSCRIBE: Final = StaticFile.read(_DIRECTORY / "subscribe.js", (ANY_ORIGIN,))
-_CLIENT: Final = StaticFile.read(_DIRECTORY / "ayder.js", (ANY_ORIGIN,))
+_CLIENT: Final = StaticFile.of(bundle(_DIRECTORY / "ayder.js").encode(), ".js", (ANY_ORIGIN,))
 
 
 def subscribe_module(_context: Context, request: Request, _parameters: tuple[bytes, ...]) -> HandlerResult:

@@ -10,6 +10,7 @@ import urllib.request
 import pytest
 
 import ayder
+from ayder.http.handlers.shared.module_bundle import bundle
 from release.npm_package import pack
 from tests.system.docs.pages import ROOT
 from tests.system.javascript.programs import HERE, run
@@ -19,6 +20,12 @@ def test_the_package_has_the_version_of_the_release_and_no_dependencies():
     manifest = json.loads((ROOT / "package.json").read_text())
     assert manifest["version"] == ayder.__version__
     assert not [name for name in manifest if name.lower().endswith("dependencies")]
+
+
+def test_the_modules_have_no_top_level_name_in_common(tmp_path):
+    (tmp_path / "ayder.mjs").write_text(bundle(ROOT / "ayder/http/javascript/ayder.js"))
+    program = "console.log(Object.keys(await import('./ayder.mjs')).join())"
+    assert run("node", "--input-type=module", "--eval", program, cwd=tmp_path) == "AyderError,PermanentError,connect\n"
 
 
 @pytest.mark.slow

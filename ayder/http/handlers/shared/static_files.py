@@ -29,7 +29,10 @@ class StaticFile:
 
     @classmethod
     def read(cls, path: Path, extra_headers: Headers) -> StaticFile:
-        body = path.read_bytes()
+        return cls.of(path.read_bytes(), path.suffix, extra_headers)
+
+    @classmethod
+    def of(cls, body: bytes, suffix: str, extra_headers: Headers) -> StaticFile:
         etag = b'"%b"' % hashlib.sha256(body).hexdigest()[:32].encode()
         headers = (
             (b"etag", etag),
@@ -37,7 +40,7 @@ class StaticFile:
             (b"x-content-type-options", b"nosniff"),
             *extra_headers,
         )
-        return cls(body, CONTENT_TYPES[path.suffix], headers, etag)
+        return cls(body, CONTENT_TYPES[suffix], headers, etag)
 
     def response(self, request: Request) -> Response:
         tags = entity_tags(request.headers.get(b"if-none-match", b""))

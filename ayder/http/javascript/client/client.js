@@ -1,0 +1,214 @@
+/** The object that `connect` returns. It checks a call's options, and sends a request or starts a consumer or worker. */
+
+import { Buffer } from "node:buffer";
+import { randomUUID } from "node:crypto";
+
+import { AyderError } from "./errors.js";
+import { deleteKey } from "./kv.js";
+import { HELD_ASSIGNMENTS } from "./member.js";
+import { segment } from "./names.js";
+import { hasAny, rejectUnknown, requireGroupAndHandler, requireInteger } from "./options.js";
+import { classify } from "./raw_requests.js";
+import { StoredRecord, batchLine, checkedPage, receipts } from "./records.js";
+import { noteDeletedTopic } from "./rejections.js";
+import { Retries, retrySettings } from "./retries.js";
+import { SharedConsumer } from "./shared_consumer.js";
+import { Content, plainHeaders, stringify, toBytes } from "./values.js";
+import { MAX_TIMER_MS } from "./waiting.js";
+import { Worker } from "./worker.js";
+
+/** @import * as api from "../ayder.d.ts" */
+
+const MAX_PAGE_SIZE = 10_000;
+const DEFAULT_HANDLER_TIMEOUT_MS = 300_000;
+const READ_PAGE_RECORDS = 2000;
+const MAX_RECEIPTS = 10_000;
+const MAX_URL_KEY_LENGTH = 256;
+
+/** @implements {api.Client} */
+export class Client {
+  #policy;
+  /** @type {Set<Worker>} */
+  #workers = new Set();
+
+  constructor(policy) {
+    this.#policy = policy;
+  }
+
+  /** @type {api.Client["request"]} */
+  async request(method, path, options = {}) {
+    const { query = {}, body = "", headers = {}, idempotencyKey, signal, timeoutMs, ...rest } = options;
+    if (!path.startsWith("/")) throw new TypeError("the path must start with a slash");
+    const { isWrite, isAdministrative, isUrgent, isLongPoll, acknowledged, operations } = classify(method, path, body);
+    const isSafeToRepeat = !isWrite || idempotencyKey !== undefined;
+    const { waitMs = Number(query.wait_ms ?? 0), repeatable = isSafeToRepeat, ...unknown } = rest;
+    rejectUnknown(unknown);
+    const call = { query, body, headers, idempotencyKey, signal, timeoutMs, waitMs, isWrite, repeatable, isUrgent, isRaw: true };
+    if (isAdministrative && repeatable) {
+      call.needsLevel = options.repeatable === undefined;
+      const hasKeyHeader = Object.keys(plainHeaders(headers)).some((name) => /^idempotency-key$/i.test(name));
+      if (!hasKeyHeader) call.idempotencyKey ??= randomUUID();
+    }
+    const target = path.replace(/[^!-~]+/g, encodeURI);
+
+    // A worker must know of these before the response arrives, because an extension may find the jobs finished first.
+    const leases = [...this.#workers].flatMap((worker) => worker.leasesOf(acknowledged));
+    for (const lease of leases) lease.handlerAcks += 1;
+    // A member must not retry a record while a transaction that commits it may still arrive.
+    const assignments = operations.flatMap((operation) => HELD_ASSIGNMENTS.get(operation?.commit?.member) ?? []);
+    for (const assignment of assignments) assignment.unsettledCommits += 1;
+    let isSettled = true;
+    call.onRefusedRetry = () => (isSettled = false);
+    try {
+      if (waitMs > 0 || isLongPoll) return await this.#policy.sendNow(method, target, call);
+      return await this.#policy.send(method, target, call);
+    } catch (error) {
+      noteDeletedTopic(error, operations);
+      if (error.outcome === "unknown") isSettled = false;
+      else for (const lease of leases) lease.handlerAcks -= 1;
+      throw error;
+    } finally {
+      if (isSettled) for (const assignment of assignments) assignment.unsettledCommits -= 1;
+    }
+  }
+
+  /** @type {api.Client["publish"]} */
+  async publish(topic, value, { idempotencyKey = randomUUID(), signal, timeoutMs, ...fields } = {}) {
+    const { key = "", partition, ...others } = fields;
+    const fitsInUrl = typeof key === "string" && key.length <= MAX_URL_KEY_LENGTH && Object.keys(others).length === 0;
+    const call = { idempotencyKey, signal, timeoutMs };
+    if (!fitsInUrl || (value === null && key)) {
+      const [receipt] = await this.publishBatch(topic, [{ ...fields, value }], call);
+      return receipt;
+    }
+    const path = `/broker/topics/${segment(topic)}/produce`;
+    const result = (response) => receipts(response)[0];
+    const query = { key: key || undefined, partition }; // a node does not coalesce requests with an empty parameter
+    return this.#policy.send("POST", path, { ...call, query, body: toBytes(value), result });
+  }
+
+  /** @type {api.Client["publishBatch"]} */
+  async publishBatch(topic, messages, { idempotencyKey = randomUUID(), signal, timeoutMs, ...unknown } = {}) {
+    rejectUnknown(unknown);
+    if (messages.length === 0) return [];
+    const body = messages.map(batchLine).join("\n");
+    const call = { query: { format: "records" }, body, idempotencyKey, signal, timeoutMs, result: receipts };
+    return this.#policy.send("POST", `/broker/topics/${segment(topic)}/produce-ndjson`, call);
+  }
+
+  /** @type {api.Client["read"]} */
+  async *read(topic, { start = "earliest", partition, ownPartition = false, signal, timeoutMs, ...rest } = {}) {
+    const { key, keyPrefix, header, since, until, endOffset, pageSize = READ_PAGE_RECORDS, ...unknown } = rest;
+    rejectUnknown(unknown);
+    requireInteger("pageSize", pageSize, 1, MAX_PAGE_SIZE);
+    const isWholeTopic = partition === undefined;
+    if (!isWholeTopic) requireInteger("partition", partition, 0, Number.MAX_SAFE_INTEGER);
+    if (typeof ownPartition !== "boolean") throw new TypeError("ownPartition must be true or false");
+    if (ownPartition && (key === undefined || !isWholeTopic)) throw new TypeError("ownPartition needs a key, and no partition");
+    const hasOnePartition = !isWholeTopic || ownPartition;
+    const bounds = { since: timeParameter(since), until: timeParameter(until), end_offset: endOffset ?? undefined };
+    if (bounds.end_offset !== undefined && !hasOnePartition) throw new TypeError("endOffset needs partition or ownPartition");
+
+    const path = `/broker/topics/${segment(topic)}${isWholeTopic ? "" : `/${partition}`}/records`;
+    const filter = { key, key_prefix: keyPrefix, header, own_partition: ownPartition ? 1 : undefined };
+    const query = { ...filter, ...bounds, strict_bounds: hasAny(bounds) ? 1 : undefined, limit: pageSize, encoding: "b64" };
+    /** @type {object} */
+    let position = { query: { ...query, from: start instanceof Date ? `time:${start.toISOString()}` : start } };
+    while (true) {
+      const page = await this.#policy.send("GET", path, { ...position, signal, timeoutMs, isWrite: false, result: checkedPage });
+      if (hasAny(bounds) && !page.bounded) {
+        throw new AyderError("not_supported", "since, until and endOffset need nodes of release 0.14.0 or later");
+      }
+      if (page.skipped) this.#policy.warn(`while reading ${topic}: skipped ${stringify(page.skipped)}`);
+      for (const message of page.messages) yield new StoredRecord(topic, message);
+      if (!page.truncated) return;
+      if (isWholeTopic) position = { query, headers: { "last-event-id": page.next_cursor } };
+      else position = { query: { ...query, offset: page.next_offset } };
+    }
+  }
+
+  /** @type {api.Client["consume"]} */
+  async consume(topics, group, handle, options = {}) {
+    await this.#consume(topics, group, handle, options);
+  }
+
+  /** @type {api.Client["consumeBatches"]} */
+  async consumeBatches(topics, group, handle, { size = 500, maxWaitMs = 500, ...options } = {}) {
+    requireInteger("size", size, 1, Number.MAX_SAFE_INTEGER);
+    requireInteger("maxWaitMs", maxWaitMs, 0, MAX_TIMER_MS);
+    await this.#consume(topics, group, handle, options, { size, maxWaitMs });
+  }
+
+  async #consume(topics, group, handle, options, batching = undefined) {
+    const { start = "earliest", skipErased = true, signal = new AbortController().signal, ...rest } = options;
+    const { key, keyPrefix, header, commitIntervalMs = 0, pageSize, share = true, ...sharing } = rest;
+    const { handlerTimeoutMs = DEFAULT_HANDLER_TIMEOUT_MS, onRebalance = () => {}, ...retrying } = sharing;
+    const { deadLetter, maxAttempts, backoffMs, ...unknown } = retrying;
+    rejectUnknown(unknown);
+    requireGroupAndHandler(group, handle);
+    requireInteger("commitIntervalMs", commitIntervalMs, 0, MAX_TIMER_MS);
+    if (pageSize !== undefined) requireInteger("pageSize", pageSize, 1, MAX_PAGE_SIZE);
+    requireInteger("handlerTimeoutMs", handlerTimeoutMs, 1, MAX_TIMER_MS);
+    if (share !== true) throw new TypeError("a group's consumers always share; to get every record, use a group of your own");
+    if (typeof onRebalance !== "function") throw new TypeError("onRebalance must be a function");
+
+    const names = [topics].flat().join(",");
+    const retries = hasAny(retrying) ? new Retries(retrySettings(names, deadLetter, maxAttempts, backoffMs)) : undefined;
+    const filter = { key, key_prefix: keyPrefix, header };
+    const common = { topics: names, group, handle, batching, start, filter, skipErased, commitIntervalMs, pageSize, signal };
+    await new SharedConsumer(this.#policy, { ...common, handlerTimeoutMs, onRebalance, retries }).run();
+  }
+
+  /** @type {api.Client["work"]} */
+  async work(topic, group, handle, options = {}) {
+    const { concurrency = 1, leaseMs = 30_000, graceMs = MAX_TIMER_MS, signal = new AbortController().signal, ...rest } = options;
+    const { timeoutMs, order, deadLetter, maxAttempts, backoffMs, ...unknown } = rest;
+    rejectUnknown(unknown);
+    requireGroupAndHandler(group, handle);
+    requireInteger("concurrency", concurrency, 1, MAX_RECEIPTS);
+    requireInteger("leaseMs", leaseMs, 1, MAX_TIMER_MS);
+    requireInteger("graceMs", graceMs, 0, MAX_TIMER_MS);
+    if (timeoutMs !== undefined) requireInteger("timeoutMs", timeoutMs, 1, MAX_TIMER_MS);
+    const settings = { order, dead_letter: deadLetter, max_attempts: maxAttempts, backoff_ms: backoffMs };
+    const worker = new Worker(this.#policy, { topic, group, handle, concurrency, leaseMs, graceMs, timeoutMs, settings, signal });
+    this.#workers.add(worker);
+    await worker.run().finally(() => this.#workers.delete(worker));
+  }
+
+  /** @type {api.Client["kv"]} */
+  kv(namespace) {
+    const { timeoutMs: clientTimeoutMs } = this.#policy;
+    const send = (method, key, call) => this.#policy.send(method, `/kv/${segment(namespace)}/${segment(key)}`, call);
+    return {
+      async get(key, { signal, timeoutMs, ...unknown } = {}) {
+        rejectUnknown(unknown);
+        const result = ({ value, cas }) => Object.assign(new Content(Buffer.from(value, "base64")), { cas: BigInt(cas) });
+        try {
+          return await send("GET", key, { query: { raw_key: 1 }, isWrite: false, signal, timeoutMs, result });
+        } catch (error) {
+          if (error.code === "not_found") return null;
+          throw error;
+        }
+      },
+      async put(key, value, { cas, ttlMs, idempotencyKey = randomUUID(), signal, timeoutMs, ...unknown } = {}) {
+        rejectUnknown(unknown);
+        const call = { query: { cas, ttl_ms: ttlMs }, body: toBytes(value), idempotencyKey, signal, timeoutMs };
+        const isRenewal = Boolean(cas && ttlMs);
+        return send("PUT", key, { ...call, isUrgent: isRenewal, result: (fields) => BigInt(fields.cas) });
+      },
+      async delete(key, { cas, idempotencyKey, signal, timeoutMs, ...unknown } = {}) {
+        rejectUnknown(unknown);
+        const common = { query: { cas }, signal, timeoutMs, result: (fields) => fields.deleted };
+        const remove = (call) => send("DELETE", key, { ...common, ...call });
+        return idempotencyKey === undefined ? deleteKey(remove, cas, timeoutMs ?? clientTimeoutMs) : remove({ idempotencyKey });
+      },
+    };
+  }
+}
+
+/** Return the value of `since` or `until`. A number stays one, so that the node can reject a time that is in seconds. */
+function timeParameter(time) {
+  if (time instanceof Date) return time.toISOString();
+  if (typeof time === "number") return Math.ceil(time);
+  return time ?? undefined;
+}

@@ -1,0 +1,285 @@
+/** A consumer's loop: read a page, handle its records, and commit. */
+
+import { setImmediate } from "node:timers/promises";
+
+import { describeWithCauses } from "./errors.js";
+import { FIRST_BACKOFF_MS, LAST_REQUEST } from "./limits.js";
+import { StoredRecord, checkedPage, isErased } from "./records.js";
+import { stringify } from "./values.js";
+import { onAbort, pause, timeUntil } from "./waiting.js";
+
+const CONSUME_WAIT_MS = 5000;
+/** How often a consumer lets the event loop run. A handler that never waits for I/O would otherwise hold up its timers. */
+const YIELD_INTERVAL_MS = 5;
+const DEFAULT_PAGE_SIZE = 100;
+/** By default, a page for a larger batch has up to this many records. */
+const MAX_BATCH_PAGE_SIZE = 1000;
+/** The longest query string that leaves space for the rest of a request line, of which a node accepts 4,096 bytes by default. */
+const MAX_QUERY_LENGTH = 4000;
+
+/**
+ * Reads one page after another, and handles its records in order, singly or in batches. A batch can span several pages.
+ *
+ * It commits after each page, or in the background if it has an interval. It also commits after a stop or an exception.
+ * `Turn` and `RetryingTurn` adapt it by overriding the methods that are not private.
+ */
+export class Consumer {
+  /** @type {string | undefined} The `member` of the records and commits. */
+  memberId;
+  hasFailed = false;
+  /** An *entry* for each record that has been read and not handled. The last one of a page has the cursor after that page. */
+  waiting = [];
+  /** Whether a record was left out that must be read again. A cursor would commit it, so only offsets are committed. */
+  hasGap = false;
+  /** Whether the last page reached the end of its partitions. */
+  isCaughtUp = false;
+  #stop = new AbortController();
+  #markedTopicIds = new Set();
+  /** The cursor after the last page that is completely handled, until it is committed. */
+  #uncommittedCursor = "";
+  /** For each partition, the commit of its last handled record after that cursor, until it is committed. */
+  #uncommittedOffsets = new Map();
+
+  constructor(policy, options) {
+    this.policy = policy;
+    this.options = options;
+  }
+
+  async run() {
+    const { signal, commitIntervalMs } = this.options;
+    if (signal.aborted) return;
+    const stop = () => this.stop();
+    const stopListening = onAbort(signal, stop);
+    const finished = new AbortController();
+    const tasks = [this.#read().finally(() => finished.abort())];
+    if (commitIntervalMs > 0) tasks.push(this.#commitAtInterval(finished.signal).finally(stop));
+    const results = await Promise.allSettled(tasks);
+    stopListening();
+
+    this.hasFailed = results.some(({ status }) => status === "rejected");
+    await this.commitLast();
+    await Promise.all(tasks); // throws the error that stopped the consumer, if any
+  }
+
+  /** Start no further call of the handler. */
+  stop() {
+    this.#stop.abort();
+  }
+
+  /** Aborted by `stop`. */
+  get stopSignal() {
+    return this.#stop.signal;
+  }
+
+  /** Whether other work on the event loop, such as a commit, must get to run between calls of the handler. */
+  get hasBackgroundWork() {
+    return this.options.commitIntervalMs > 0;
+  }
+
+  /** Whether the next call of the handler must wait. */
+  get mustWait() {
+    return false;
+  }
+
+  /** The read names only as many of the `paused` partitions as its request line has space for. */
+  fetchPage({ paused = [], ...call }) {
+    let length = paused.length > 0 ? String(new URLSearchParams(call.query)).length : 0;
+    const fits = (name) => (length += encodeURIComponent(`${name},`).length) <= MAX_QUERY_LENGTH;
+    const query = { ...call.query, paused: paused.filter(fits).join(",") || undefined };
+    return this.policy.sendNow("GET", "/broker/records", { result: checkedPage, ...call, query });
+  }
+
+  sendCommit(call) {
+    return this.policy.sendNow("POST", "/broker/commit", call);
+  }
+
+  callHandler(entries) {
+    return callHandler(this.options, entries);
+  }
+
+  /** Call the handler, and return whether the entries are finished. */
+  async handle(entries) {
+    try {
+      await this.callHandler(entries);
+      return true;
+    } catch (error) {
+      this.handleFailure(error, entries);
+      return false;
+    }
+  }
+
+  /** Throw the handler's error, unless the consumer can go on without finishing the entries. */
+  handleFailure(error, entries) {
+    this.policy.warn(`the handler failed for ${this.placeOf(entries)}: ${describeWithCauses(error)}`);
+    throw error;
+  }
+
+  placeOf(entries) {
+    const { topic, partition, offset } = entries[0].commit;
+    const what = entries.length > 1 ? `a batch of ${entries.length} that begins` : "the record";
+    return `${what} at offset ${offset} of partition ${partition} of topic ${topic}`;
+  }
+
+  /** Commit before the consumer ends. A failure is only reported. */
+  async commitLast() {
+    const committing = this.commit(LAST_REQUEST);
+    await committing.catch((error) => this.policy.warn(`some records may be read again: ${error.message}`));
+  }
+
+  async #read() {
+    const { start, commitIntervalMs } = this.options;
+    const { signal } = this.#stop;
+    let cursor = "";
+    while (!signal.aborted) {
+      const page = await this.policy.persist(signal, () => this.#nextPage(cursor));
+      if (!page) return;
+      if (start === "latest") await this.#markStarts(page);
+      this.isCaughtUp = !page.truncated;
+      if (page.next_cursor === cursor) await pause(Math.min(FIRST_BACKOFF_MS, this.timeUntilDue()), signal);
+      else this.#addRecords(page);
+      await this.handleDueRecords();
+      // The first page is committed at once, even if it is empty. Otherwise "latest" would apply again after a restart.
+      if (commitIntervalMs === 0 || !cursor) await this.policy.persist(signal, () => this.commit({ signal }));
+      cursor = page.next_cursor;
+    }
+  }
+
+  async #nextPage(cursor) {
+    const { topics, group, filter, pageSize } = this.options;
+    const waitMs = cursor ? Math.min(CONSUME_WAIT_MS, this.timeUntilDue()) : 0;
+    const limit = pageSize ?? (this.batchSize > DEFAULT_PAGE_SIZE ? Math.min(this.batchSize, MAX_BATCH_PAGE_SIZE) : undefined);
+    const query = { topics, group, ...filter, limit, encoding: "b64", wait_ms: waitMs };
+    const headers = cursor ? { "last-event-id": cursor } : {}; // a cursor can be too long for a URL
+    const page = await this.fetchPage({ query, headers, waitMs, isWrite: false, signal: this.#stop.signal });
+    for (const notice of ["skipped", "deleted"]) {
+      if (page[notice]) this.policy.warn(`while reading ${topics}: ${notice} ${stringify(page[notice])}`);
+    }
+    return page;
+  }
+
+  /**
+   * Give the group a commit in each topic of a page, without moving one that it has.
+   *
+   * If the consumer started before its topics existed, it has none, and after a crash "latest" would skip the page.
+   */
+  async #markStarts(page) {
+    const { signal } = this.#stop;
+    for (const [topic, topicId] of Object.entries(page.topic_ids ?? {})) {
+      if (this.#markedTopicIds.has(topicId)) continue;
+      const body = { group: this.options.group, topic, topic_id: topicId, partition: 0, next_offset: 0 };
+      const call = { body, signal, tolerates: "topic_not_found" };
+      await this.policy.persist(signal, () => this.sendCommit(call));
+      this.#markedTopicIds.add(topicId);
+    }
+  }
+
+  #addRecords(page) {
+    for (const entry of this.entriesOf(page)) this.waiting.push(entry);
+    if (this.waiting.length > 0) this.waiting.at(-1).cursor = page.next_cursor;
+    else if (!this.hasGap) this.#noteHandledUpTo(page.next_cursor);
+  }
+
+  /** Return entries for those records of a page that the handler should get. */
+  entriesOf(page) {
+    const { skipErased, batching } = this.options;
+    const dueAt = performance.now() + (batching?.maxWaitMs ?? 0);
+    const { memberId: member } = this;
+    const entries = [];
+    for (const message of page.messages) {
+      const { topic, partition, offset } = message;
+      const record = new StoredRecord(topic, message);
+      if (skipErased && isErased(record)) continue;
+      if (member) Object.assign(record, { member });
+      const commit = { group: this.options.group, topic, topic_id: page.topic_ids[topic], partition, offset, member };
+      entries.push({ record, commit, dueAt, cursor: "" });
+    }
+    return entries;
+  }
+
+  /** Return for how many milliseconds a read may wait: until the oldest record must be handled, even if its batch is not full. */
+  timeUntilDue() {
+    return timeUntil(this.waiting[0]?.dueAt ?? Infinity);
+  }
+
+  get batchSize() {
+    return this.options.batching?.size ?? 1;
+  }
+
+  /** Return the number of waiting records for the next call, or 0 if it is not due. */
+  dueCount() {
+    if (this.waiting.length >= this.batchSize) return this.batchSize;
+    return this.waiting[0]?.dueAt <= performance.now() ? this.waiting.length : 0;
+  }
+
+  async handleDueRecords() {
+    const { signal } = this.#stop;
+    let yieldAt = performance.now() + YIELD_INTERVAL_MS;
+    for (let count; (count = this.dueCount()) > 0; ) {
+      while (this.mustWait && !signal.aborted) await pause(FIRST_BACKOFF_MS, signal);
+      if (signal.aborted) return;
+      const entries = this.waiting.splice(0, count);
+      if (await this.handle(entries)) this.#noteFinished(entries);
+
+      if (this.hasBackgroundWork && performance.now() >= yieldAt) {
+        await setImmediate();
+        yieldAt = performance.now() + YIELD_INTERVAL_MS;
+      }
+    }
+  }
+
+  #noteFinished(entries) {
+    for (const { commit, cursor } of entries) {
+      if (cursor && !this.hasGap) this.#noteHandledUpTo(cursor);
+      else this.#uncommittedOffsets.set(partitionName(commit), commit);
+    }
+  }
+
+  #noteHandledUpTo(cursor) {
+    this.#uncommittedCursor = cursor;
+    this.#uncommittedOffsets.clear();
+  }
+
+  async #commitAtInterval(signal) {
+    while (!signal.aborted) {
+      await pause(this.options.commitIntervalMs, signal);
+      await this.policy.persist(signal, () => this.commit({ signal }));
+    }
+  }
+
+  /** Commit what has been handled so far. More records may be handled meanwhile. */
+  async commit(call) {
+    const cursor = this.#uncommittedCursor;
+    const offsets = new Map(this.#uncommittedOffsets);
+    if (cursor) {
+      await this.sendCommit({ ...call, body: { group: this.options.group, cursor, member: this.memberId } });
+      if (this.#uncommittedCursor === cursor) this.#uncommittedCursor = "";
+    }
+    await this.#commitOffsets([...offsets.values()], call);
+    for (const [key, commit] of offsets) {
+      if (this.#uncommittedOffsets.get(key) === commit) this.#uncommittedOffsets.delete(key);
+    }
+  }
+
+  /** Send commits, except those of topics that have been deleted. The node names one such topic at a time. */
+  async #commitOffsets(commits, call) {
+    if (commits.length === 0) return;
+    try {
+      await this.sendCommit({ ...call, body: commits });
+    } catch (error) {
+      if (error.code !== "topic_not_found") throw error;
+      const others = commits.filter(({ topic }) => topic !== error.details.topic);
+      // A topic that was deleted during the commit is named only at the next attempt.
+      if (others.length === commits.length) throw Object.assign(error, { temporary: true });
+      await this.#commitOffsets(others, call);
+    }
+  }
+}
+
+export function callHandler({ handle, batching }, entries) {
+  return handle(batching ? entries.map(({ record }) => record) : entries[0].record);
+}
+
+/** Return a partition's name, in the form that the parameter `paused` takes. */
+export function partitionName({ topic, partition }) {
+  return `${topic}/${partition}`;
+}

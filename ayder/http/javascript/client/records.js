@@ -1,0 +1,64 @@
+/** Records, as they are published and read. */
+
+import { Buffer } from "node:buffer";
+
+import { rejectUnknown } from "./options.js";
+import { Content, isBinary, plainHeaders, stringify, toBytes } from "./values.js";
+
+/** @import * as api from "../ayder.d.ts" */
+
+/** @implements {api.StoredRecord} */
+export class StoredRecord extends Content {
+  constructor(topic, message) {
+    super(Buffer.from(message.value_b64, "base64"));
+    this.topic = topic;
+    this.partition = message.partition;
+    this.offset = BigInt(message.offset);
+    this.timestampMs = message.timestamp_ms;
+    this.keyBytes = Buffer.from(message.key_b64 ?? "", "base64");
+    this.key = this.keyBytes.toString();
+    this.headers = message.headers ?? {};
+  }
+
+  get isTombstone() {
+    return hasTombstoneHeader(this.headers);
+  }
+
+  json() {
+    if (!isErased(this)) return super.json();
+    const record = `the record at offset ${this.offset} of ${this.topic}/${this.partition}`;
+    throw new SyntaxError(`${record} was erased, so it has no JSON; consume with skipErased: true to pass such records`);
+  }
+}
+
+export function isErased({ value, headers }) {
+  return value.length === 0 && "ayder-erased" in headers;
+}
+
+function hasTombstoneHeader(headers) {
+  return Object.keys(headers ?? {}).some((name) => name.toLowerCase() === "ayder-tombstone");
+}
+
+export function batchLine(message) {
+  const { value, key = "", headers, partition, priority, delayMs = 0, tombstone = false, ...unknown } = message;
+  rejectUnknown(unknown);
+  if (typeof key !== "string" && !isBinary(key)) throw new TypeError("a key must be a string or bytes");
+  const line = { value_b64: toBytes(value).toString("base64"), headers: plainHeaders(headers), partition, priority };
+  line.key_b64 = toBytes(key).toString("base64") || undefined;
+  if (tombstone && !line.key_b64) throw new TypeError("a tombstone needs the key to delete");
+  const isTombstone = tombstone || (value === null && line.key_b64);
+  if (isTombstone && !hasTombstoneHeader(line.headers)) line.headers = { ...line.headers, "ayder-tombstone": "1" };
+  if (delayMs !== 0) line.headers = { ...line.headers, "ayder-deliver-after-ms": String(delayMs) };
+  return stringify(line);
+}
+
+export function receipts(fields) {
+  return (fields.results ?? [fields]).map(({ partition, offset, first_offset, count = 1, duplicate }) => {
+    return { partition, offset: BigInt(offset ?? first_offset), count, duplicate };
+  });
+}
+
+export function checkedPage(fields) {
+  if (!Array.isArray(fields.messages)) throw new TypeError("the response is not a page of records");
+  return fields;
+}

@@ -1,0 +1,435 @@
+/**
+ * Chooses a node for each request, retries it, and decides whether it may have happened.
+ *
+ * It uses node:http, because fetch does not say whether a failed request was sent.
+ */
+
+import { Buffer } from "node:buffer";
+import http from "node:http";
+import https from "node:https";
+
+import { AyderError, abortedBy } from "./errors.js";
+import { FIRST_BACKOFF_MS } from "./limits.js";
+import { withParameter } from "./names.js";
+import { requireInteger } from "./options.js";
+import { Semaphore } from "./semaphore.js";
+import { Content, isBinary, plainHeaders, toBytes } from "./values.js";
+import { MAX_TIMER_MS, onAbort, pause } from "./waiting.js";
+
+const RELEASE = "0.15.0";
+const DEFAULT_TIMEOUT_MS = 30_000;
+const CONNECT_MS = 3000;
+/** The time without data after which a request is retried. A healthy node sends a result or a 504 within five seconds. */
+const SILENCE_MS = 7000;
+/** Shorter than the idle timeouts of nodes and proxies, so that no write is sent on a connection that is being closed. */
+const IDLE_CONNECTION_MS = 4000;
+const MAX_BACKOFF_MS = 1000;
+/** For this long, a node that has failed to respond is tried last, even if it is the leader. A follower may still reach it. */
+const AVOID_MS = 30_000;
+/** Each call in flight needs a connection, and by default a node accepts 250 from all the programs of a remote machine. */
+const MAX_IN_FLIGHT = 32;
+/** For calls whose `timeoutMs` the program has set, because their wait for a slot counts towards it. */
+const MAX_IN_FLIGHT_WITH_DEADLINE = 90;
+const MAX_URGENT_IN_FLIGHT = 16;
+/** A page in NDJSON has its cursor and gaps in headers, which for many topics exceed the default of Node.js. */
+const MAX_HEAD_BYTES = 128 * 1024;
+/** A write may have taken effect after these. A proxy sends 502 if it loses its connection to the node. */
+const UNKNOWN_OUTCOME_STATUSES = [500, 502, 504];
+/** These can change between attempts, so they do not prove that an earlier attempt failed. */
+const TIME_DEPENDENT_STATUSES = [401, 403, 404, 408];
+const LEASE_PATH = /^\/broker\/queue\/[^/]+\/[^/]+\/(extend|ack|nack|release|dead-letter)(\?|$)/;
+/** The feature level from which every possible leader honours the idempotency key of an administrative request. */
+const KEYED_ADMINISTRATION_LEVEL = 9;
+
+/**
+ * Sends requests and retries them. The outcomes are those of the Python client.
+ *
+ * A request goes to the node that last worked, and then to the others in turn, with a pause after each round. Nodes that have
+ * recently failed to respond come last. Followers are asked to forward a request, so the token is sent only to the given
+ * addresses. Once an attempt may have taken effect, the outcome stays unknown until a response settles it.
+ *
+ * A burst of calls must not open a connection for each, so `send` waits for a slot. Urgent calls, on which a lease depends, have
+ * slots of their own. Long polls use `sendNow`, as do the requests of which a consumer or worker makes only one or two at a time.
+ * An agent's `maxSockets` would not do: a request in its queue has no timeout, cannot move to another node, and does not learn
+ * that its socket is already connected, so it would count as unsent.
+ */
+export class RetryPolicy {
+  #nodes;
+  #preferred;
+  /** For each node that has not responded since, when it last failed to. */
+  #failedAt = new Map();
+  #authorization;
+  #timeoutMs;
+  #agents;
+  #slots;
+  /** A call with the default timeout needs one of these too. */
+  #slotsWithoutDeadline;
+  #urgentSlots = new Semaphore(MAX_URGENT_IN_FLIGHT);
+  /** Extensions and outcomes are exempt from a rate limit, for which the other urgent calls may be waiting. */
+  #leaseSlots = new Semaphore(MAX_URGENT_IN_FLIGHT);
+  #succeededAt = -Infinity;
+  /** The highest feature level that a node has reported. A cluster's level never falls. */
+  #featureLevel = 0;
+  #lastWarning = "";
+
+  constructor(nodes, { token, ca, timeoutMs, maxInFlight, warn }) {
+    this.#slots = new Semaphore(maxInFlight ?? MAX_IN_FLIGHT_WITH_DEADLINE);
+    this.#slotsWithoutDeadline = maxInFlight === undefined ? new Semaphore(MAX_IN_FLIGHT) : undefined;
+    this.#nodes = nodes;
+    this.#preferred = nodes[0];
+    this.#authorization = token ? { authorization: `Bearer ${token}` } : {};
+    this.#timeoutMs = timeoutMs;
+    const options = { keepAlive: true, timeout: IDLE_CONNECTION_MS };
+    this.#agents = { http: new http.Agent(options), https: new https.Agent({ ...options, ca }) };
+    this.warn = warn;
+  }
+
+  get timeoutMs() {
+    return this.#timeoutMs ?? DEFAULT_TIMEOUT_MS;
+  }
+
+  /** Repeat `action` through any outage. Return its result, or undefined once `signal` is aborted. */
+  async persist(signal, action, { waitsForTopic = false } = {}) {
+    let lastMessage = "";
+    while (!signal.aborted) {
+      try {
+        return await action();
+      } catch (error) {
+        if (error.code === "aborted") break;
+        const isTopicMissing = waitsForTopic && error.code === "topic_not_found";
+        if (!error.temporary && !isTopicMissing) throw error;
+        if (error.message !== lastMessage) this.warn(`still trying: ${error.message}`);
+        lastMessage = error.message;
+        await pause(MAX_BACKOFF_MS, signal);
+      }
+    }
+  }
+
+  /**
+   * Like `sendNow`, but first wait for a slot.
+   *
+   * The wait counts towards a timeout that the program has set. The default one starts again whenever another call succeeds, so
+   * that a burst of any size finishes on a slow cluster, and still fails in time during an outage.
+   */
+  async send(method, path, call) {
+    const { signal, idempotencyKey } = call;
+    const request = this.#encode(method, path, call); // now, because the caller may go on to change its values
+    const firstTimeoutAt = this.#timeoutAt(call);
+    const isDefault = call.timeoutMs === undefined && this.#timeoutMs === undefined;
+    const timeoutAt = () => (isDefault ? Math.max(firstTimeoutAt, this.#succeededAt + DEFAULT_TIMEOUT_MS) : firstTimeoutAt);
+    const acquired = [];
+    try {
+      for (const slots of this.#semaphoresFor(path, call.isUrgent, isDefault)) {
+        if (!(await slots.acquire(timeoutAt, signal))) {
+          const message = `${method} ${path} was not sent, because the calls before it took all of its time`;
+          const error = signal?.aborted ? abortedBy(signal) : new AyderError("unreachable", message, { temporary: true });
+          throw Object.assign(error, { idempotencyKey });
+        }
+        acquired.push(slots);
+      }
+      const result = await this.#execute(`${method} ${path}`, request, timeoutAt(), call);
+      this.#succeededAt = performance.now();
+      return result;
+    } finally {
+      for (const slots of acquired) slots.release();
+    }
+  }
+
+  #semaphoresFor(path, isUrgent, hasDefaultTimeout) {
+    if (isUrgent) return [LEASE_PATH.test(path) ? this.#leaseSlots : this.#urgentSlots];
+    if (hasDefaultTimeout && this.#slotsWithoutDeadline) return [this.#slotsWithoutDeadline, this.#slots];
+    return [this.#slots];
+  }
+
+  /**
+   * Send a request until a response is conclusive or the time is over, and return `call.result(fields, details)`.
+   *
+   * - `call.signal` interrupts an attempt, whereas `call.retriesUntil` only prevents the next one.
+   * - `call.tolerates` is the code of an error whose response counts as a result.
+   * - `call.finalCode` is the code of an error that is not retried, whatever its status.
+   * - `call.needsLevel` makes a request repeatable only if the cluster honours the keys of administrative requests.
+   * - `call.hedgeAfterMs` is the time after which the request is also sent to the next node. The first result counts.
+   * - `details` has the response's `headers`, and `wasRepeated`: whether an earlier attempt may have taken effect.
+   */
+  async sendNow(method, path, call) {
+    return this.#execute(`${method} ${path}`, this.#encode(method, path, call), this.#timeoutAt(call), call);
+  }
+
+  #timeoutAt({ timeoutMs = this.#timeoutMs ?? DEFAULT_TIMEOUT_MS }) {
+    requireInteger("timeoutMs", timeoutMs, 1, MAX_TIMER_MS);
+    return performance.now() + timeoutMs;
+  }
+
+  #execute(description, request, timeoutAt, call) {
+    if (call.hedgeAfterMs === undefined) return this.#retry(description, request, timeoutAt, call);
+    return this.#hedge((each) => this.#retry(description, request, timeoutAt, each), call);
+  }
+
+  /** Run `send(call)`, and once more beside it if it takes long. The first one goes on, because its node may only be slow. */
+  async #hedge(send, call) {
+    const { signal, hedgeAfterMs, result: convert = (fields) => fields } = call;
+    if (signal?.aborted) throw abortedBy(signal);
+    const end = new AbortController();
+    const stopListening = onAbort(signal, () => end.abort());
+    let isRepeated = false;
+    let timer;
+    const result = (fields, details) => convert(fields, { ...details, wasRepeated: details.wasRepeated || isRepeated });
+    const copy = { ...call, result, signal: end.signal };
+    try {
+      const first = send(copy);
+      const second = new Promise((resolve, reject) => {
+        const repeat = () => {
+          isRepeated = true;
+          this.#failedAt.set(this.#nodesInOrder()[0], performance.now()); // the first request is waiting there
+          // Both have the same deadline, and only the first one's error says whether the request may have happened.
+          send(copy).then(resolve, (error) => error.temporary || reject(error));
+        };
+        timer = setTimeout(repeat, hedgeAfterMs);
+      });
+      return await Promise.race([first, second]);
+    } finally {
+      clearTimeout(timer);
+      stopListening();
+      end.abort();
+    }
+  }
+
+  /** This must be known before the first attempt, because a leader that ignores the key would not have stored it. */
+  async #honoursAdministrativeKeys(timeoutAt, { signal, idempotencyKey }) {
+    if (this.#featureLevel < KEYED_ADMINISTRATION_LEVEL) {
+      const call = { isWrite: false, isRaw: true, signal, idempotencyKey };
+      try {
+        const { headers } = await this.#retry("GET /health", this.#encode("GET", "/health", {}), timeoutAt, call);
+        this.#featureLevel = Math.max(this.#featureLevel, Number(headers["ayder-feature-level"] ?? 0));
+      } catch (error) {
+        if (error.temporary || !error.status) throw error; // otherwise a proxy hides the path
+      }
+    }
+    return this.#featureLevel >= KEYED_ADMINISTRATION_LEVEL;
+  }
+
+  async #retry(description, request, timeoutAt, call) {
+    const { isWrite = true, waitMs = 0, signal, retriesUntil = signal } = call;
+    const repeatable = call.needsLevel ? await this.#honoursAdministrativeKeys(timeoutAt, call) : (call.repeatable ?? true);
+    requireInteger("waitMs", waitMs, 0, MAX_TIMER_MS);
+    // Giving up early on a request that cannot be repeated would gain nothing.
+    const maxSilenceMs = repeatable ? SILENCE_MS + waitMs : MAX_TIMER_MS;
+    let deadline = timeoutAt;
+    let mayHaveHappened = false;
+    let problem;
+    const giveUp = (error) => {
+      error.idempotencyKey = call.idempotencyKey;
+      if (!mayHaveHappened) return error;
+      return Object.assign(error, { outcome: "unknown", message: `${description} may have happened: ${error.message}` });
+    };
+
+    for (let backoffMs = FIRST_BACKOFF_MS; ; backoffMs = Math.min(2 * backoffMs, MAX_BACKOFF_MS)) {
+      let delayMs = backoffMs;
+      let isAnyTrusted = false;
+      for (const node of this.#nodesInOrder()) {
+        if (retriesUntil?.aborted) throw giveUp(abortedBy(retriesUntil));
+        const sentAt = performance.now();
+        if (problem && sentAt >= deadline) throw giveUp(problem);
+        const remainingMs = Math.max(1, timeoutAt + waitMs - sentAt);
+        const silenceMs = Math.min(maxSilenceMs, remainingMs);
+        const { response, error, wasSent, isUntrusted } = await this.#attempt(node, request, silenceMs, signal);
+        // Only the part of `waitMs` that was really used extends the time for retries.
+        deadline = Math.max(deadline, timeoutAt + Math.min(waitMs, performance.now() - sentAt));
+        isAnyTrusted ||= !isUntrusted;
+        if (response) this.#failedAt.delete(node);
+
+        if (error) {
+          mayHaveHappened ||= isWrite && wasSent;
+          if (signal?.aborted) throw giveUp(abortedBy(signal));
+          const code = wasSent ? "no_response" : "unreachable";
+          problem = new AyderError(code, `${node}: ${error.message || error.code}`, { temporary: true, cause: error });
+          this.#failedAt.set(node, performance.now());
+        } else if (response.status < 300 || response.status === 304 || errorOf(response, node).code === call.tolerates) {
+          this.#prefer(node, response.headers["ayder-leader"]);
+          const releaseError = this.#releaseError(node, response);
+          if (releaseError) {
+            mayHaveHappened = isWrite;
+            throw giveUp(releaseError);
+          }
+          try {
+            return call.isRaw ? response : this.#convert(response, call.result, mayHaveHappened);
+          } catch (cause) {
+            mayHaveHappened = isWrite;
+            const message = `${node} did not send an ayder response; check the address and any proxy`;
+            throw giveUp(new AyderError("bad_response", message, { status: response.status, temporary: true, cause }));
+          }
+        } else {
+          const { status, headers } = response;
+          problem = errorOf(response, node);
+          if (problem.code === call.finalCode) throw giveUp(problem);
+          if (!isRetried(response)) {
+            if (mayHaveHappened) call.onRefusedRetry?.();
+            const mayHaveEndedLease = problem.code === "lease_lost";
+            const wasKeyChecked = call.needsLevel && problem.code.endsWith("_not_found");
+            mayHaveHappened &&= (TIME_DEPENDENT_STATUSES.includes(status) && !wasKeyChecked) || mayHaveEndedLease;
+            throw giveUp(problem);
+          }
+          mayHaveHappened ||= isWrite && UNKNOWN_OUTCOME_STATUSES.includes(status);
+          if (status === 429 || status === 503) delayMs = Math.max(delayMs, retryAfterMs(headers["retry-after"]));
+        }
+        if (mayHaveHappened && (!repeatable || problem.code === "result_lost")) throw giveUp(problem);
+        if (problem.code === "member_unknown") break; // the other nodes would only ask the same leader
+        // A node that refuses only this call is still the best one for the others. The next one may be silent.
+        const isOnlyRefused = problem.status === 429 || problem.code === "overloaded";
+        if (this.#preferred === node && !isOnlyRefused) {
+          this.#preferred = this.#nodes[(this.#nodes.indexOf(node) + 1) % this.#nodes.length];
+        }
+      }
+      delayMs *= 1 + 0.2 * Math.random(); // clients that were rejected together should not retry together
+      problem.temporary = isAnyTrusted;
+      if (!isAnyTrusted || performance.now() + delayMs >= deadline) throw giveUp(problem);
+      await pause(delayMs, retriesUntil);
+    }
+  }
+
+  /**
+   * Return an error if a node is more than one release older. A newer node rejects what it no longer understands.
+   *
+   * Release 0.14.0 does not send the header, so the calls whose parameters an even older node would ignore still look for that.
+   */
+  #releaseError(node, { status, headers }) {
+    const release = headers["ayder-release"] ?? "";
+    const distance = minorOf(release) - minorOf(RELEASE);
+    const prefix = `${node} runs release ${release}, which`;
+    if (distance > 1) this.#warnOnce(`${prefix} does not support this client of ${RELEASE}; upgrade it`);
+    const message = `${prefix} is too old for this client of ${RELEASE}; upgrade the nodes`;
+    return distance < -1 ? new AyderError("not_supported", message, { status }) : undefined;
+  }
+
+  /** Return the nodes in turn from the preferred one. Those that have failed recently come last, the latest at the end. */
+  #nodesInOrder() {
+    const first = this.#nodes.indexOf(this.#preferred);
+    const nodes = [...this.#nodes.slice(first), ...this.#nodes.slice(0, first)];
+    const failed = nodes.filter((node) => this.#hasFailedRecently(node));
+    failed.sort((one, other) => this.#failedAt.get(one) - this.#failedAt.get(other));
+    return [...nodes.filter((node) => !failed.includes(node)), ...failed];
+  }
+
+  #hasFailedRecently(node) {
+    return performance.now() - (this.#failedAt.get(node) ?? -Infinity) < AVOID_MS;
+  }
+
+  /** Try `node` first from now on, or the leader to which it forwarded a request, if that is among the given nodes. */
+  #prefer(node, leaderUrl) {
+    const leader = leaderUrl && addressOf(leaderUrl);
+    this.#preferred = this.#nodes.includes(leader) && !this.#hasFailedRecently(leader) ? leader : node;
+  }
+
+  #encode(method, path, { query = {}, headers = {}, body = "", idempotencyKey = undefined }) {
+    const bytes = toBytes(body);
+    const isJson = typeof body !== "string" && !isBinary(body);
+    const allHeaders = { ...this.#authorization, ...(isJson && { "content-type": "application/json" }), ...plainHeaders(headers) };
+    allHeaders["content-length"] = bytes.length;
+    if (idempotencyKey !== undefined) {
+      // A node ignores an empty key, so a retry would be stored again.
+      const isValid = typeof idempotencyKey === "string" && idempotencyKey.trim() !== "";
+      if (!isValid) throw new TypeError("idempotencyKey must be a string that is not empty");
+      allHeaders["idempotency-key"] = toBytes(idempotencyKey).toString("latin1");
+    }
+    let target = path;
+    for (const [name, value] of Object.entries({ ...query, forward: 1 })) {
+      if (value !== undefined) target = withParameter(target, name, value);
+    }
+    return { method, path: target, headers: allHeaders, body: bytes };
+  }
+
+  /** Send a request once. Resolves to the response, or to the error and what is known about it. */
+  #attempt(node, { method, path, headers, body }, silenceMs, signal) {
+    return new Promise((resolve) => {
+      const isTls = node.startsWith("https:");
+      const agent = isTls ? this.#agents.https : this.#agents.http;
+      const timeout = Math.min(CONNECT_MS, silenceMs);
+      const options = { method, path, headers, agent, timeout, maxHeaderSize: MAX_HEAD_BYTES };
+      const request = (isTls ? https : http).request(node, options);
+      let wasSent = false;
+      const stopListening = onAbort(signal, () => cancel("aborted"));
+      const end = (outcome) => {
+        stopListening();
+        resolve(outcome);
+      };
+      const fail = (error) => {
+        const isUntrusted = Boolean(/** @type {any} */ (request.socket)?.authorizationError) && !wasSent;
+        end({ error, wasSent, isUntrusted });
+      };
+      const cancel = (reason) => {
+        const error = new Error(reason);
+        fail(error); // Bun and Deno emit no error for a destroyed request, or emit it late
+        request.destroy(error);
+      };
+      request.on("socket", (socket) => {
+        const connected = () => {
+          wasSent = true;
+          socket.setTimeout(silenceMs);
+        };
+        // Bun never reports a connection, so any of its requests may have been sent.
+        if (request.reusedSocket || socket.connecting === false) connected();
+        else socket.once(isTls ? "secureConnect" : "connect", connected);
+      });
+      request.on("timeout", () => cancel("timed out"));
+      request.on("error", fail);
+      request.on("response", (incoming) => {
+        const chunks = [];
+        const { statusCode: status, headers } = incoming;
+        incoming.on("data", (chunk) => chunks.push(chunk));
+        incoming.on("error", fail);
+        incoming.on("end", () => end({ response: Object.assign(new Content(Buffer.concat(chunks)), { status, headers }) }));
+      });
+      request.end(body);
+    });
+  }
+
+  /** Return the result for a response, and pass on its warning. */
+  #convert(response, result, wasRepeated) {
+    const fields = response.json();
+    if (fields.warning) this.#warnOnce(fields.warning);
+    return result ? result(fields, { headers: response.headers, wasRepeated }) : fields;
+  }
+
+  /** Warn, but not again for every record of a producer. */
+  #warnOnce(warning) {
+    if (warning !== this.#lastWarning) this.warn(warning);
+    this.#lastWarning = warning;
+  }
+}
+
+/** Return the second number of a release, or NaN. */
+function minorOf(release) {
+  return Number(/^0\.(\d{1,4})\./.exec(release)?.[1]);
+}
+
+/** Return a node's address in a normal form, or an empty string if the URL is not one. */
+export function addressOf(text) {
+  const absolute = text.includes("://") ? text : `http://${text.trim()}`;
+  if (!URL.canParse(absolute)) return "";
+  const { href, origin } = new URL(absolute);
+  return href === `${origin}/` && origin.startsWith("http") ? origin : "";
+}
+
+/** Return whether another attempt may succeed. A node that redirects cannot forward; a proxy's redirect is a mistake. */
+function isRetried({ status, headers }) {
+  const isRedirect = status < 400 && "ayder-node" in headers && "location" in headers;
+  return isRedirect || status === 429 || status === 503 || UNKNOWN_OUTCOME_STATUSES.includes(status);
+}
+
+/** A date, which nodes never send, counts as one second. */
+function retryAfterMs(header) {
+  return /^\d+$/.test(header) ? 1000 * Math.min(Number(header), 60) : 1000;
+}
+
+function errorOf(response, node) {
+  const { status } = response;
+  let fields;
+  try {
+    fields = response.json();
+  } catch {
+    // A proxy sent an error page.
+  }
+  const { error = "bad_response", message = `${node} responded with status ${status}`, ...details } = fields ?? {};
+  delete details.outcome; // that of the last attempt only
+  return new AyderError(error, message, { status, details, temporary: status >= 500 || isRetried(response) });
+}

@@ -1,0 +1,74 @@
+/** Converts values to and from bytes and JSON, without losing digits or content. */
+
+import { Buffer } from "node:buffer";
+import { randomUUID } from "node:crypto";
+
+const UTF8 = new TextDecoder("utf-8", { fatal: true, ignoreBOM: true });
+/** Starts the strings that stand for big integers while JSON is converted. It is random, so that no data contains it. */
+const BIG_INTEGER = randomUUID();
+const MARKED_INTEGER = new RegExp(`"${BIG_INTEGER}(-?\\d+)"`, "g");
+const OPAQUE_TYPES = [Map, Set, Promise, Blob, ArrayBuffer];
+/** JSON has none of their content either, unless they have properties of their own. */
+const EMPTIED_TYPES = ["Error", "DOMException", "Headers", "FormData", "URLSearchParams"];
+const STRING_OR_NUMBER = /"[^"\\]*(?:\\.[^"\\]*)*"|-?\d[\d.eE+-]*/g;
+
+export class Content {
+  constructor(value) {
+    this.value = value;
+  }
+
+  text() {
+    return UTF8.decode(this.value);
+  }
+
+  /** Parse the value as JSON. An integer that a number cannot hold exactly becomes a bigint. */
+  json() {
+    const text = this.text();
+    const parsed = JSON.parse(text); // also checks the syntax, on which the pattern below relies
+    if (!/(^|[\s:,[])-?\d{16}/.test(text)) return parsed;
+    const isBig = (token) => /^-?\d+$/.test(token) && !Number.isSafeInteger(Number(token));
+    const marked = text.replace(STRING_OR_NUMBER, (token) => (isBig(token) ? `"${BIG_INTEGER}${token}"` : token));
+    return JSON.parse(marked, (_name, value) => {
+      const isMarked = typeof value === "string" && value.startsWith(BIG_INTEGER);
+      return isMarked ? BigInt(value.slice(BIG_INTEGER.length)) : value;
+    });
+  }
+}
+
+/** Return the name of a built-in type. Unlike `instanceof`, this also recognises the classes of other libraries for fetch. */
+function typeName(value) {
+  return Object.prototype.toString.call(value).slice("[object ".length, -1);
+}
+
+export function plainHeaders(headers) {
+  if (typeName(headers) !== "Headers") return headers;
+  return Object.fromEntries([...headers.keys()].map((name) => [name, headers.get(name)]));
+}
+
+/** Like JSON.stringify, but keep the digits of a bigint, and refuse what would silently become `null` or `{}`. */
+export function stringify(data) {
+  const text = JSON.stringify(data, (_name, value) => {
+    if (typeof value === "bigint") return BIG_INTEGER + value;
+    if (typeof value === "number" && !Number.isFinite(value)) throw new TypeError(`JSON cannot hold ${value}`);
+    const isOpaque = OPAQUE_TYPES.some((type) => value instanceof type) || value?.[Symbol.asyncIterator];
+    if (isOpaque) throw new TypeError(`JSON cannot hold a ${value.constructor.name}`);
+    const isEmptied = typeof value === "object" && EMPTIED_TYPES.includes(typeName(value)) && Object.keys(value).length === 0;
+    if (isEmptied) throw new TypeError(`JSON cannot hold a ${typeName(value)}; convert it to a string or a plain object`);
+    return value;
+  });
+  if (text === undefined) throw new TypeError(`JSON cannot hold a value of type ${typeof data}`);
+  return text.replace(MARKED_INTEGER, "$1");
+}
+
+export function isBinary(value) {
+  return ArrayBuffer.isView(value) || value instanceof ArrayBuffer;
+}
+
+/** Encode a value. Bytes are copied, so that a retry sends the same ones even if the caller has reused its buffer. */
+export function toBytes(value) {
+  if (ArrayBuffer.isView(value)) return Buffer.from(new Uint8Array(value.buffer, value.byteOffset, value.byteLength));
+  if (value instanceof ArrayBuffer) return Buffer.from(value.slice(0));
+  if (typeof value !== "string") return Buffer.from(stringify(value));
+  if (!value.isWellFormed()) throw new TypeError("a string with a lone surrogate cannot be encoded as UTF-8");
+  return Buffer.from(value);
+}
