@@ -4,9 +4,6 @@ import { Buffer } from "node:buffer";
 import { randomUUID } from "node:crypto";
 
 const UTF8 = new TextDecoder("utf-8", { fatal: true, ignoreBOM: true });
-/** Starts the strings that stand for big integers while JSON is converted. It is random, so that no data contains it. */
-const BIG_INTEGER = randomUUID();
-const MARKED_INTEGER = new RegExp(`"${BIG_INTEGER}(-?\\d+)"`, "g");
 const OPAQUE_TYPES = [Map, Set, Promise, Blob, ArrayBuffer];
 /** JSON has none of their content either, unless they have properties of their own. */
 const EMPTIED_TYPES = ["Error", "DOMException", "Headers", "FormData", "URLSearchParams"];
@@ -27,12 +24,22 @@ export class Content {
     const parsed = JSON.parse(text); // also checks the syntax, on which the pattern below relies
     if (!/(^|[\s:,[])-?\d{16}/.test(text)) return parsed;
     const isBig = (token) => /^-?\d+$/.test(token) && !Number.isSafeInteger(Number(token));
-    const marked = text.replace(STRING_OR_NUMBER, (token) => (isBig(token) ? `"${BIG_INTEGER}${token}"` : token));
+    const mark = newIntegerMark();
+    const marked = text.replace(STRING_OR_NUMBER, (token) => (isBig(token) ? `"${mark}${token}"` : token));
     return JSON.parse(marked, (_name, value) => {
-      const isMarked = typeof value === "string" && value.startsWith(BIG_INTEGER);
-      return isMarked ? BigInt(value.slice(BIG_INTEGER.length)) : value;
+      const isMarked = typeof value === "string" && value.startsWith(mark);
+      return isMarked ? BigInt(value.slice(mark.length)) : value;
     });
   }
+}
+
+/**
+ * Return a prefix for the strings that stand for big integers while JSON is converted. It is random, so that no data contains it.
+ *
+ * It is not a constant, because workerd allows no random values while a module loads.
+ */
+function newIntegerMark() {
+  return randomUUID();
 }
 
 /** Return the name of a built-in type. Unlike `instanceof`, this also recognises the classes of other libraries for fetch. */
@@ -47,8 +54,9 @@ export function plainHeaders(headers) {
 
 /** Like JSON.stringify, but keep the digits of a bigint, and refuse what would silently become `null` or `{}`. */
 export function stringify(data) {
+  let mark;
   const text = JSON.stringify(data, (_name, value) => {
-    if (typeof value === "bigint") return BIG_INTEGER + value;
+    if (typeof value === "bigint") return (mark ??= newIntegerMark()) + value;
     if (typeof value === "number" && !Number.isFinite(value)) throw new TypeError(`JSON cannot hold ${value}`);
     const isOpaque = OPAQUE_TYPES.some((type) => value instanceof type) || value?.[Symbol.asyncIterator];
     if (isOpaque) throw new TypeError(`JSON cannot hold a ${value.constructor.name}`);
@@ -57,7 +65,7 @@ export function stringify(data) {
     return value;
   });
   if (text === undefined) throw new TypeError(`JSON cannot hold a value of type ${typeof data}`);
-  return text.replace(MARKED_INTEGER, "$1");
+  return mark ? text.replace(RegExp(`"${mark}(-?\\d+)"`, "g"), "$1") : text;
 }
 
 export function isBinary(value) {
