@@ -33,3 +33,8 @@ def test_sharing(url, name):
 @each_scenario_of("retry_scenarios.mjs")
 def test_retries(url, name):
     assert run_scenario(url, "retry_scenarios.mjs", name) == "passed\n"
+
+
+@each_scenario_of("function_scenarios.mjs")
+def test_short_lived_functions(url, name):
+    assert run_scenario(url, "function_scenarios.mjs", name) == "passed\n"

@@ -1,28 +1,18 @@
-/**
- * Chooses a node for each request, retries it, and decides whether it may have happened.
- *
- * It uses node:http, because fetch does not say whether a failed request was sent.
- */
+/** Chooses a node for each request, retries it, and decides whether it may have happened. */
 
-import { Buffer } from "node:buffer";
-import http from "node:http";
-import https from "node:https";
-
+import { Connections } from "./connections.js";
 import { AyderError, abortedBy } from "./errors.js";
 import { FIRST_BACKOFF_MS } from "./limits.js";
 import { withParameter } from "./names.js";
 import { requireInteger } from "./options.js";
 import { Semaphore } from "./semaphore.js";
-import { Content, isBinary, plainHeaders, toBytes } from "./values.js";
+import { isBinary, plainHeaders, toBytes } from "./values.js";
 import { MAX_TIMER_MS, onAbort, pause } from "./waiting.js";
 
 const RELEASE = "0.15.0";
 const DEFAULT_TIMEOUT_MS = 30_000;
-const CONNECT_MS = 3000;
 /** The time without data after which a request is retried. A healthy node sends a result or a 504 within five seconds. */
 const SILENCE_MS = 7000;
-/** Shorter than the idle timeouts of nodes and proxies, so that no write is sent on a connection that is being closed. */
-const IDLE_CONNECTION_MS = 4000;
 const MAX_BACKOFF_MS = 1000;
 /** For this long, a node that has failed to respond is tried last, even if it is the leader. A follower may still reach it. */
 const AVOID_MS = 30_000;
@@ -31,8 +21,6 @@ const MAX_IN_FLIGHT = 32;
 /** For calls whose `timeoutMs` the program has set, because their wait for a slot counts towards it. */
 const MAX_IN_FLIGHT_WITH_DEADLINE = 90;
 const MAX_URGENT_IN_FLIGHT = 16;
-/** A page in NDJSON has its cursor and gaps in headers, which for many topics exceed the default of Node.js. */
-const MAX_HEAD_BYTES = 128 * 1024;
 /** A write may have taken effect after these. A proxy sends 502 if it loses its connection to the node. */
 const UNKNOWN_OUTCOME_STATUSES = [500, 502, 504];
 /** These can change between attempts, so they do not prove that an earlier attempt failed. */
@@ -60,7 +48,7 @@ export class RetryPolicy {
   #failedAt = new Map();
   #authorization;
   #timeoutMs;
-  #agents;
+  #connections;
   #slots;
   /** A call with the default timeout needs one of these too. */
   #slotsWithoutDeadline;
@@ -79,8 +67,7 @@ export class RetryPolicy {
     this.#preferred = nodes[0];
     this.#authorization = token ? { authorization: `Bearer ${token}` } : {};
     this.#timeoutMs = timeoutMs;
-    const options = { keepAlive: true, timeout: IDLE_CONNECTION_MS };
-    this.#agents = { http: new http.Agent(options), https: new https.Agent({ ...options, ca }) };
+    this.#connections = new Connections(ca);
     this.warn = warn;
   }
 
@@ -232,7 +219,8 @@ export class RetryPolicy {
         if (problem && sentAt >= deadline) throw giveUp(problem);
         const remainingMs = Math.max(1, timeoutAt + waitMs - sentAt);
         const silenceMs = Math.min(maxSilenceMs, remainingMs);
-        const { response, error, wasSent, isUntrusted } = await this.#attempt(node, request, silenceMs, signal);
+        const attempt = this.#connections.send(node, request, { silenceMs, waitMs, signal });
+        const { response, error, wasSent, isUntrusted } = await attempt;
         // Only the part of `waitMs` that was really used extends the time for retries.
         deadline = Math.max(deadline, timeoutAt + Math.min(waitMs, performance.now() - sentAt));
         isAnyTrusted ||= !isUntrusted;
@@ -336,51 +324,6 @@ export class RetryPolicy {
       if (value !== undefined) target = withParameter(target, name, value);
     }
     return { method, path: target, headers: allHeaders, body: bytes };
-  }
-
-  /** Send a request once. Resolves to the response, or to the error and what is known about it. */
-  #attempt(node, { method, path, headers, body }, silenceMs, signal) {
-    return new Promise((resolve) => {
-      const isTls = node.startsWith("https:");
-      const agent = isTls ? this.#agents.https : this.#agents.http;
-      const timeout = Math.min(CONNECT_MS, silenceMs);
-      const options = { method, path, headers, agent, timeout, maxHeaderSize: MAX_HEAD_BYTES };
-      const request = (isTls ? https : http).request(node, options);
-      let wasSent = false;
-      const stopListening = onAbort(signal, () => cancel("aborted"));
-      const end = (outcome) => {
-        stopListening();
-        resolve(outcome);
-      };
-      const fail = (error) => {
-        const isUntrusted = Boolean(/** @type {any} */ (request.socket)?.authorizationError) && !wasSent;
-        end({ error, wasSent, isUntrusted });
-      };
-      const cancel = (reason) => {
-        const error = new Error(reason);
-        fail(error); // Bun and Deno emit no error for a destroyed request, or emit it late
-        request.destroy(error);
-      };
-      request.on("socket", (socket) => {
-        const connected = () => {
-          wasSent = true;
-          socket.setTimeout(silenceMs);
-        };
-        // Bun never reports a connection, so any of its requests may have been sent.
-        if (request.reusedSocket || socket.connecting === false) connected();
-        else socket.once(isTls ? "secureConnect" : "connect", connected);
-      });
-      request.on("timeout", () => cancel("timed out"));
-      request.on("error", fail);
-      request.on("response", (incoming) => {
-        const chunks = [];
-        const { statusCode: status, headers } = incoming;
-        incoming.on("data", (chunk) => chunks.push(chunk));
-        incoming.on("error", fail);
-        incoming.on("end", () => end({ response: Object.assign(new Content(Buffer.concat(chunks)), { status, headers }) }));
-      });
-      request.end(body);
-    });
   }
 
   /** Return the result for a response, and pass on its warning. */
