@@ -8,10 +8,11 @@ from contextlib import suppress
 from typing import Final, NamedTuple
 
 from ayder.broker.state.machine import StateMachine
+from ayder.broker.state.streams import Stream
+from ayder.broker.writing.links import QueryLink, Rows, TopicLink, stored_links
 from ayder.schemas.errors import SpecRefused
-from ayder.streams.continuous.links import QueryLink, Rows, TopicLink, link_of, stored_links
 from ayder.streams.continuous.plan import decode_spec
-from ayder.streams.continuous.spec import StreamJoin, StreamQuery, key_paths, table_of
+from ayder.streams.continuous.spec import StreamJoin, StreamQuery, key_paths, sources_of, table_of
 
 Place = int | str
 """The id of a topic, or the namespace of a table."""
@@ -58,10 +59,10 @@ class Routes:
         for stream in state.streams.by_name.values():
             with suppress(SpecRefused):  # it was written by another release, and cannot run on this node
                 self._add_query(link_of(state, stream), stream.incarnation)
-        for link in stored_links(state):
+        for link in stored_links(state.kv):
             if isinstance(link, TopicLink):
                 self._by_source[link.source].append(link)
-            else:
+            elif isinstance(link, QueryLink):
                 with suppress(SpecRefused):
                     self._add_query(link, incarnation=None)
 
@@ -71,7 +72,8 @@ class Routes:
         for source_id, name in {(queue.topic_id, queue.settings.dead_letter) for queue in state.queues.by_id.values()}:
             topic = state.catalogue.by_name.get(name)
             for output_id in ids_by_name[name] + ([] if topic is None else [topic.topic_id]):
-                self._by_source[source_id].append(TopicLink(source_id, output_id, Rows.UNCHANGED))
+                if (link := TopicLink(source_id, output_id, Rows.UNCHANGED)) not in self._by_source[source_id]:
+                    self._by_source[source_id].append(link)
 
     def _add_query(self, link: QueryLink, incarnation: int | None) -> None:
         spec = decode_spec(link.definition)
@@ -85,28 +87,45 @@ class Routes:
 
     def downstream(self, places: Iterable[Place]) -> list[Place]:
         """Return these places, and all that are made from them."""
-        return self._reached(places, lambda route: route.outputs if isinstance(route, QueryRoute) else [route.output_id])
+        return self._reached(places, outputs_of)
 
     def with_same_keys(self, topic_ids: Iterable[int], avoiding: Container[int] = ()) -> list[int]:
         """Return these topics, and those that get their records under the same keys."""
 
-        def outputs_of(route: Route) -> list[Place]:
+        def with_keys(route: Route) -> list[Place]:
             if not keeps_keys(route):
                 return []
-            output_ids = route.link.output_ids if isinstance(route, QueryRoute) else [route.output_id]
-            return [topic_id for topic_id in output_ids if topic_id not in avoiding]
+            return [output for output in outputs_of(route) if isinstance(output, int) and output not in avoiding]
 
-        return [place for place in self._reached(topic_ids, outputs_of) if isinstance(place, int)]
+        return [place for place in self._reached(topic_ids, with_keys) if isinstance(place, int)]
 
-    def _reached(self, places: Iterable[Place], outputs_of: Callable[[Route], list[Place]]) -> list[Place]:
+    def _reached(self, places: Iterable[Place], next_places: Callable[[Route], list[Place]]) -> list[Place]:
         reached = list(dict.fromkeys(places))
         seen = set(reached)
         for place in reached:  # the list grows meanwhile
             for route in self.of(place):
-                new = [output for output in outputs_of(route) if output not in seen]
+                new = [output for output in next_places(route) if output not in seen]
                 seen.update(new)
                 reached += new
         return reached
+
+
+def link_of(state: StateMachine, stream: Stream) -> QueryLink:
+    """Return the link of an existing query. Raises ``SpecRefused``."""
+    spec = decode_spec(stream.spec)
+    catalogue = state.catalogue
+    source_ids = []
+    for side, source in enumerate(sources_of(spec)):
+        read = [topic_id for topic_id in sorted(stream.topic_ids) if side in stream.sides_of({topic_id})]
+        topic = catalogue.by_name.get(source.topic)
+        source_ids.append(tuple(read or ([] if topic is None else [topic.topic_id])))
+    output_ids = catalogue.ids_named(filter(None, [spec.into.topic]))
+    late_ids = catalogue.ids_named(filter(None, [spec.into.late]))
+    return QueryLink(stream.spec, tuple(source_ids), tuple(output_ids), tuple(late_ids))
+
+
+def outputs_of(route: Route) -> list[Place]:
+    return route.outputs if isinstance(route, QueryRoute) else [route.output_id]
 
 
 def keeps_keys(route: Route) -> bool:

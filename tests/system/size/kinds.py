@@ -903,7 +903,7 @@ class FutureWindows(Query):
     """Every time is too far ahead to advance event time, so all windows stay open."""
 
     in_ci, in_soak = 2000, 500_000
-    definition = daily(["user"], "sum") | {"max_ahead_ms": 60_000, "into": {"topic": "output", "late": "late"}}
+    definition = daily(["user"], "sum") | {"into": {"topic": "output", "late": "late"}}
 
     def sale(self, number, at_ms=START_MS):
         return super().sale(number, at_ms=at_ms + 36_500 * DAY_MS)
@@ -922,10 +922,18 @@ class FilteredRows(TableRows):
     }
 
 
+class RekeyedRows(Query):
+    """An erasure has to search for the copies, because each sale has the key of its hundred."""
+
+    in_ci, in_soak = 2000, 500_000
+    definition: ClassVar = {"source": {"topic": "sales"}, "into": {"topic": "output", "kv": "last", "partition_by": "hundred"}}
+    window_closes = delete_all = None
+
+
 KINDS = (
     *(PackedRecords, RecentRecords, Topics, Groups, FullWindows, Erasures),
     *(GroupMembers, UnsharedConsumers, Resets),
     *(LeasedJobs, DelayedJobs, WaitingWorkflows, DeadLetters),
     *(KvKeys, KvNamespaces, AdministrativeKeys, Schedules),
-    *(QueryGroups, ListGroups, DistinctValues, JoinRecords, FutureWindows, TableRows, FilteredRows),
+    *(QueryGroups, ListGroups, DistinctValues, JoinRecords, FutureWindows, TableRows, FilteredRows, RekeyedRows),
 )
