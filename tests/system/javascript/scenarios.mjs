@@ -576,7 +576,10 @@ export async function partitionsStayInOrderAndAreGivenUp() {
 
 export async function anOlderNodeCannotBreakTheOrderOfAPartition() {
   await fill(["a", "b"]);
-  const older = await throughProxy((url, pass) => pass(url.replace("one_per_partition", "one_per_partition_unknown")));
+  const older = await throughProxy(async (url, pass) => {
+    const reply = await pass(url.replace("&one_per_partition=1", ""));
+    return { ...reply, headers: { ...reply.headers, "ayder-warning": "one_per_partition is not a parameter of this endpoint" } };
+  });
   const done = [];
   const working = work((job) => done.push(job), { concurrency: 2, order: "partition" }, older);
   await until(() => wasWarned("0.10.0"));
