@@ -98,6 +98,12 @@ class EndedStep:
     def lacks_fingerprint(self) -> bool:
         return "job" in self.fields and "call" not in self.fields
 
+    def was_sent_before(self, other: EndedStep) -> bool:
+        """Return whether their jobs show that. Those in different partitions show nothing."""
+        partition, _, offset = self.fields.get("job", "").rpartition(":")
+        other_partition, _, other_offset = other.fields.get("job", "").rpartition(":")
+        return bool(partition) and partition == other_partition and int(offset) < int(other_offset)
+
     def has(self, mark: str) -> bool:
         """Return whether a redrive has left this mark on the outcome."""
         return bool(self.fields.get(mark))

@@ -1,4 +1,4 @@
-// Finds the dead workflows whose results have expired, by the rules of `inspection/expired_runs.py` in the Python client.
+// Finds the dead workflows whose results have expired, by the rules of `tasks/lost_results.py` in the Python client.
 
 import { get } from "./api.js";
 import { count, keyText, plural } from "./dom.js";
@@ -6,7 +6,7 @@ import { readStatistics } from "./task_statistics.js";
 import { fallbackId, listKeys, parseObject, stepsPrefix, taskQueue } from "./task_store.js";
 
 const MIN_KEPT_MS = 6 * 86_400_000;
-const MAY_HAVE_STARTED = /\b(TaskFailed|EventTimeout|it has expired)\b/;
+const MAY_HAVE_STARTED = /\b(TaskFailed|EventTimeout|it has expired|results have expired)\b/;
 const NOT_STARTED = ", and had not started";
 const WORKFLOW_SUFFIX = ".workflow";
 const RECORD_ID = /^[0-9a-f]{24}$/;
@@ -27,13 +27,13 @@ export async function expiryWarning(path, jobs) {
     expired = await findExpired(path, jobs);
   } catch (error) {
     if (!error.status) throw error;
-    return `Any workflow whose results have expired runs its steps again. That could not be checked: ${error.message}.`;
+    return `Workers refuse any workflow whose results have expired. That could not be checked: ${error.message}.`;
   }
   if (!expired.length) return null;
   const names = expired.slice(0, NAMED_RUNS).map(({ task, partition, offset }) => `${keyText(task)} (${partition} : ${offset})`);
   const more = expired.length > NAMED_RUNS ? ` and ${count(expired.length - NAMED_RUNS)} more` : "";
-  const effect = "so their steps run again, even those that have succeeded";
-  const advice = "The command ayder tasks redrive --skip-expired redrives only the other jobs.";
+  const effect = "so workers refuse to run their steps again";
+  const advice = "The command ayder tasks redrive runs them again with --yes, or leaves them dead with --skip-expired.";
   return `The results of ${plural(expired.length, "workflow")} have expired, ${effect}: ${names.join(", ")}${more}. ${advice}`;
 }
 

@@ -4,13 +4,13 @@ An order is a random list of *parts*, each of which takes one payment in its own
 side. The model knows nothing of ids or marks. It only notes which jobs succeed, and what each was for:
 
 * No step gets another's result.
-* No succeeded step is sent again, a part never pays in two ways, and nothing is paid after a refund. The only exceptions are a
-  forced redrive, and a warning that names the step's task as left out.
+* No succeeded step is sent again, a part never pays in two ways, and nothing is paid after a refund, even an undeclared
+  one. The only exceptions are a forced redrive, and a warning that names the step's task as left out.
 * A wait has one outcome, and no event is missed.
 * Once nothing fails, a redrive succeeds or is refused, and forced ones complete the order.
 
 In a second form, the clock also skips weeks, after a deployment has raised ``expires``. Steps may then also run again if the
-order was dead during a skip, and the check before a redrive names it. A wait is a step too, so it may then get another outcome.
+order was dead during a skip, and an operator agrees. A wait is a step too, so it may then get another outcome.
 """
 
 import re
@@ -22,7 +22,7 @@ import pytest
 
 from ayder.client import AyderError
 from ayder.client.tasks import EventTimeout, TaskFailed, Tasks, current_job, redrives
-from ayder.client.tasks.inspection.expired_runs import find_expired
+from ayder.client.tasks.inspection.dead_runs import examine
 from ayder.client.tasks.inspection.jobs import list_jobs
 from ayder.client.tasks.store import JobId, steps_prefix
 from tests.client.tasks.workers import dead_reasons, end_delays
@@ -45,8 +45,9 @@ class Release:
         self.world = world
         self.changes = changes
         self.tasks = tasks = Tasks(world.tasks.name, world.tasks.client)
+        compensates = {"alert": False, "refund": world.refund_compensates}
         self.steps = {
-            name: tasks.task(world.run_step, name=name, max_attempts=1000, retry_on=(), compensates=name == "refund")
+            name: tasks.task(world.run_step, name=name, max_attempts=1000, retry_on=(), compensates=compensates.get(name))
             for name in ("pay", "pay_anew", "fallback", "alert", "refund", "check")
         }
         self.versioned = [number for number, change in changes.items() if change == "versioned step"]
@@ -109,6 +110,7 @@ class OrderWorld(WorkflowWorld):
         self.log = log
         self.is_safe = seed % 2 == 0
         self.kinds = self.random.choices(KINDS, [1, 1, 3, 2, 2, 1, 1, 1], k=PARTS)
+        self.refund_compensates = True if seed // 2 % 2 else None
         self.newest = Release(self, {})
         self.running_releases = [self.newest]
         self.succeeds = {}
@@ -257,10 +259,13 @@ class LongOrderWorld(OrderWorld):
 
     def redrive(self):
         store = self.tasks.store
-        if list(find_expired(store, list_jobs(store, "default", "dead"))):
-            assert self.was_dead_during_a_skip, "a live run has lost results"
-            self.is_forced = True
-            self.waits.clear()
+        for run in examine(store, list_jobs(store, "default", "dead")):
+            if run.has_expired:
+                assert self.was_dead_during_a_skip, "a live run has lost results"
+                if self.is_forced or self.is_calm or self.random.random() < 0.5:
+                    self.is_forced = True
+                    self.waits.clear()
+                    redrives.allow_repetition(store, run.prefix)
         return super().redrive()
 
 

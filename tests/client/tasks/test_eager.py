@@ -1,13 +1,18 @@
 """Eager mode. Its application has no client, which shows that it sends no request."""
 
 import asyncio
+import sys
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from datetime import date
+from types import SimpleNamespace
+from unittest.mock import Mock
 
 import pytest
+import trio
 
-from ayder.client.tasks import TaskFailed, Tasks, current_job, store
+from ayder.client import Client
+from ayder.client.tasks import TaskFailed, Tasks, command, current_job, store
 
 
 @pytest.fixture
@@ -170,3 +175,35 @@ def test_a_workflow_gets_the_reason_that_its_step_gave(tasks):
             return error.reason
 
     assert flow.enqueue().get() == "charge: declined"
+
+
+@pytest.mark.parametrize(
+    "call",
+    [
+        lambda tasks: tasks.deploy(),
+        lambda tasks: tasks.erase("ann"),
+        lambda tasks: tasks.queue().pause(),
+        lambda tasks: tasks.queue().redrive(),
+        lambda tasks: tasks.queue().info(),
+        lambda tasks: trio.run(tasks.arun, None),
+    ],
+    ids=["deploy", "erase", "pause", "redrive", "info", "arun"],
+)
+def test_what_needs_the_cluster_is_refused(call):
+    client = Mock(Client)
+    tasks = Tasks("shop", client)
+    with tasks.eager(), pytest.raises(RuntimeError, match="eager mode"):
+        call(tasks)
+    assert client.mock_calls == []
+
+
+def test_an_event_does_not_reach_the_cluster():
+    client = Mock(Client)
+    assert Tasks("shop", client, eager=True).send_event("paid")
+    assert client.mock_calls == []
+
+
+def test_the_commands_refuse_an_eager_application(monkeypatch):
+    monkeypatch.setitem(sys.modules, "eager_jobs", SimpleNamespace(tasks=Tasks("shop", eager=True)))
+    with pytest.raises(command.UsageError, match="eager mode"):
+        command.load("eager_jobs:tasks")

@@ -12,7 +12,8 @@ import pytest
 import ayder.client.tasks
 from ayder.client import Unavailable
 from ayder.client.tasks import EventTimeout, TaskFailed, Tasks, erasing
-from ayder.client.tasks.inspection.expired_runs import find_expired
+from ayder.client.tasks.deployment import prepare_worker
+from ayder.client.tasks.inspection.dead_runs import examine
 from ayder.client.tasks.inspection.jobs import list_jobs
 from tests.client.tasks import long_application
 from tests.client.tasks.workers import dead_reasons, drain, end_delays
@@ -69,7 +70,7 @@ class Shop:
         self.broken = set()
         tasks.deploy("default", "idle")
 
-    def deploy(self, body=None, *, keep_events=7 * DAY, **options):
+    def deploy(self, body=None, *, keep_events=None, **options):
         """Replace the code. ``order`` calls ``body`` with the new tasks, and is not declared without one."""
         self.tasks = tasks = Tasks(self.tasks.name, self.tasks.client, keep_events=keep_events)
         code = SimpleNamespace(tasks=tasks, do=tasks.task(self.do, name="do", retry_on=()))
@@ -99,7 +100,7 @@ class Shop:
 
     def expired_runs(self):
         store = self.tasks.store
-        return [job["task"] for job in find_expired(store, list_jobs(store, "default", "dead"))]
+        return [run.job["task"] for run in examine(store, list_jobs(store, "default", "dead")) if run.has_expired]
 
 
 def wait_for_approval(code, days):
@@ -137,7 +138,7 @@ def test_a_run_of_300_days_sends_each_step_once(shop, hold, rollback):
     result = shop.order.using(unique="17").enqueue()
     shop.pass_days(0, 1)
 
-    shop.deploy(code_with(299), version=version, keep_events=330 * DAY, **LONG)
+    shop.deploy(code_with(299), version=version, **LONG)
     order = shop.order
     shop.tasks.send_event("packed")
     shop.pass_days(0, 5, 95)
@@ -346,6 +347,26 @@ def test_an_early_event_lasts_or_gets_one_warning(shop, caplog, sender_has_code,
 
 
 @slow
+@pytest.mark.parametrize("sender", ["with the code", "after a deployment", "after a worker's start", "after a rollback"])
+def test_an_early_event_lasts_by_default(shop, caplog, sender):
+    shop.deploy(trial, keep_result=7 * DAY, **LONG)
+    result = shop.order.enqueue()
+    if sender in ("after a deployment", "after a rollback"):
+        shop.tasks.deploy()
+    elif sender == "after a worker's start":
+        prepare_worker(shop.tasks.store, ["default"])
+    if sender == "after a rollback":
+        earlier = Tasks(shop.tasks.name, shop.tasks.client)
+        earlier.workflow(trial, name="order", expires=30 * DAY)
+        earlier.deploy()
+
+    (shop.tasks if sender == "with the code" else Tasks(shop.tasks.name, shop.tasks.client)).send_event("paid", 500)
+    shop.pass_days(0, 299.5)
+    assert result.get(0) == 500
+    assert "keep_events" not in caplog.text
+
+
+@slow
 def test_a_run_receives_its_event_while_a_rollback_keeps_it_from_going_on(shop):
     def order(code):
         return code.tasks.wait_for_event("paid", timeout=200 * DAY)
@@ -362,14 +383,12 @@ def test_a_run_receives_its_event_while_a_rollback_keeps_it_from_going_on(shop):
 
 
 @slow
-def test_erase_finds_an_event_while_its_wake_job_is_retained(shop):
-    """The copy in a run is found for as long as the run is stored."""
-
+def test_erase_finds_an_event_and_its_copy_after_its_wake_job_has_gone(shop):
     def order(code):
         code.tasks.wait_for_event("paid", timeout=DAY)
         code.tasks.sleep(310 * DAY)
 
-    shop.deploy(order, keep_events=330 * DAY, **LONG)
+    shop.deploy(order, **LONG)
     shop.order.using(key="ann").enqueue()
     shop.tasks.send_event("paid", "secret", key="ann")
     shop.tasks.send_event("left", "secret", key="bob")
@@ -380,7 +399,7 @@ def test_erase_finds_an_event_while_its_wake_job_is_retained(shop):
 
     shop.pass_days(294)
     shop.tasks.erase("ann")
-    assert {entry.key for entry in stored.items() if b"secret" in entry.value} <= {"event:paid"}
+    assert {entry.key for entry in stored.items() if b"secret" in entry.value or b"paid" in entry.value} == set()
 
 
 @slow
@@ -426,7 +445,7 @@ def test_erase_finds_results_whose_records_go_once_it_has_ended_a_job(shop, job,
         with pytest.raises(KeyboardInterrupt):
             shop.tasks.erase("ann")
     shop.tasks.erase("ann")
-    assert [entry.key for entry in stored.items()] == []
+    assert [entry.key for entry in stored.items()] == ["event-lifetime"]
 
 
 @slow

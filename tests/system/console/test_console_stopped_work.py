@@ -220,10 +220,11 @@ def test_both_name_exactly_the_runs_that_have_lost_results(browser, node, app, o
 @pytest.mark.parametrize(
     ("words", "reply", "code", "charged", "left_dead"),
     [
-        ([], None, 0, ["old"], 0),
-        (["--quiet"], None, 0, ["old"], 0),
-        (["OLD"], None, 0, ["old"], 1),
-        (["--count", "1"], None, 0, ["old"], 1),
+        ([], None, 1, [], 2),
+        (["--quiet"], None, 1, [], 2),
+        (["OLD"], None, 1, [], 2),
+        (["OLD", "--force"], None, 0, ["old"], 1),
+        (["--count", "1", "--yes"], None, 0, ["old"], 1),
         ([], "y\n", 0, ["old"], 0),
         (["--yes"], "", 0, ["old"], 0),
         ([], "\n", 1, [], 2),
@@ -260,7 +261,7 @@ def test_the_console_asks_before_it_redrives_an_expired_run(browser, node, app, 
     go(browser, place)
     browser.see(app.name)
     browser.click(selector, "Redrive")
-    browser.see("have expired, so their steps run again, even those that have succeeded: order (0 : 0).")
+    browser.see("have expired, so workers refuse to run their steps again: order (0 : 0).")
     browser.click("dialog button", "Cancel")
     browser.until("!document.querySelector('dialog')")
     assert len(list(app.queue.list_jobs("dead"))) == 2

@@ -6,7 +6,7 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from operator import attrgetter
 from typing import Any, Final
 
-from ayder.cli.commands.data import task_expiry
+from ayder.cli.commands.data import task_redrives
 from ayder.cli.exit_codes import REFUSED, CommandExit, UsageError
 from ayder.cli.output.progress import counted, say, warn
 from ayder.cli.remote.listing import report_result
@@ -16,6 +16,7 @@ from ayder.client.queues import Queue
 from ayder.client.requests.plans import Blocks
 from ayder.client.tasks import cancelling, events, redrives
 from ayder.client.tasks.definitions import DEFAULT_QUEUE
+from ayder.client.tasks.inspection.dead_runs import DeadRun
 from ayder.client.tasks.inspection.discovery import deployed_queues
 from ayder.client.tasks.inspection.ids import find_job, parse_job
 from ayder.client.tasks.inspection.jobs import find_workflows, id_of, list_jobs, with_task
@@ -39,7 +40,7 @@ def redrive(store: Store, options: Options) -> None:
         raise UsageError("--force needs JOB, because it can run a step twice")
     dead, others = _given_jobs(store, options)
     selection = _check_results(store, options, dead)
-    task_expiry.warn_and_confirm(selection.expired, options)
+    task_redrives.confirm_repetition(selection.expired, options)
 
     if options.skip_expired:
         intact = [parse_job(job["job"]) for job in selection.intact]
@@ -48,7 +49,11 @@ def redrive(store: Store, options: Options) -> None:
         counts = _change_given(store, intact, _REDRIVE)
     else:
         counts = _change_dead(store, options, list(dead), _REDRIVE)
-    expired = {"expired": [job["job"] for job in selection.expired]} if selection.expired else {}
+    expired = {"expired": [run.job["job"] for run in selection.expired]} if selection.expired else {}
+    runs = selection.runs if options.skip_expired else selection.runs + selection.expired
+    for run in runs:
+        if run.has_expired or not run.has_head:
+            redrives.allow_repetition(store, run.prefix)
 
     forced = find_workflows(store, dead) if options.force else {}
     try:
@@ -63,23 +68,34 @@ def redrive(store: Store, options: Options) -> None:
     may_be_step = (options.task and not redriven and not expired) or any(map(_is_step, others.values()))
     if may_be_step and not options.quiet:
         say(f"to repeat a step that died, redrive its workflow; `ayder tasks jobs {store.name} --state dead` lists the dead jobs")
+    has_refusals = bool(redriven) and not options.force and _report_refusals(store, [run for run in runs if run.objection])
     _exit_if_unchanged(dict.fromkeys(others, "only dead jobs can be redriven"))
+    if has_refusals:
+        raise CommandExit(REFUSED)
 
 
-def _check_results(store: Store, options: Options, given: Mapping[JobId, StoredJob]) -> task_expiry.Selection:
-    """Find the chosen workflows whose results have expired. A plain redrive needs no scope for that, and goes on without it."""
+def _report_refusals(store: Store, runs: Sequence[DeadRun]) -> bool:
+    queues = {run.job["queue"] for run in runs}
+    try:
+        return task_redrives.report_refusals(store, runs, [name for name in queues if _is_running(store.queue(name).info())])
+    except AyderError:  # the jobs have been redriven, so this is no failure of the command
+        return task_redrives.report_refusals(store, runs, [])
+
+
+def _check_results(store: Store, options: Options, given: Mapping[JobId, StoredJob]) -> task_redrives.Selection:
+    """Examine the chosen workflows. A plain redrive needs no scope for that, and goes on without it."""
     queues = [] if options.jobs else chosen_queues(store, options)
     try:
         if options.jobs:
             jobs = [with_task(store, job.queue, stored.info) for job, stored in given.items()]
         else:
-            jobs = task_expiry.matching_jobs(store, queues, options)
-        return task_expiry.select(store, jobs, options)
+            jobs = task_redrives.matching_jobs(store, queues, options)
+        return task_redrives.select(store, jobs, options)
     except (Forbidden, Unavailable, ValueError, LookupError) as error:  # the last two for keys that no worker has written
         if options.skip_expired:
             raise CommandExit(REFUSED, f"--skip-expired cannot check the results, so nothing was redriven: {error}") from None
-        warn(f"any workflow whose results have expired runs its steps again, and that could not be checked: {error}")
-        return task_expiry.Selection([], [])
+        warn(f"workers may refuse to continue workflows, and that could not be checked: {error}")
+        return task_redrives.Selection([], [], [])
 
 
 def discard(store: Store, options: Options) -> None:
@@ -207,7 +223,8 @@ def send_event(store: Store, options: Options) -> None:
     running = next((name for name in candidates if _is_running(store.queue(name).info())), None)
     queue = running or candidates[0]
 
-    if not events.send(store, options.name, value, queue=queue, key=options.key, keep_s=options.keep / 1000):
+    keep_s = None if options.keep is None else options.keep / 1000
+    if not events.send(store, options.name, value, queue=queue, key=options.key, keep_s=keep_s):
         advice = "If workflows still wait for it, omit the JSON, and add --wake-only and a --queue that has workers"
         raise CommandExit(REFUSED, f"event {options.name} already exists, and keeps its value; nothing was sent. {advice}")
     subject = f"a wake job for event {options.name}" if options.wake_only else f"event {options.name}"
