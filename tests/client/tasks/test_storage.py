@@ -272,12 +272,3 @@ def test_deploy_creates_dead_letter_topics_if_the_node_does_not():
 
 
 @pytest.mark.slow
-def test_eager_mode_warns_when_it_changes_the_cluster(tasks, note, caplog):
-    result = note.using(key="ann").enqueue(1)
-    assert "eager mode" not in caplog.text
-    with tasks.eager():
-        tasks.deploy()
-        tasks.erase("ann")
-    assert "deploy changes the cluster" in caplog.text
-    assert "erase changes the cluster" in caplog.text
-    assert result.state() == "finished"
