@@ -269,6 +269,3 @@ def test_deploy_creates_dead_letter_topics_if_the_node_does_not():
         drain(tasks)
         assert [result.state() for result in results] == ["dead", "dead"]
         assert tasks.queue().redrive() == tasks.queue("fair").redrive() == 1
-
-
-@pytest.mark.slow
