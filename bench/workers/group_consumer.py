@@ -26,7 +26,7 @@ def consume(client: Client, options: argparse.Namespace, progress: Progress, num
     def count_partitions(gained: set, lost: set) -> None:
         progress.owned[number] += len(gained) - len(lost)
 
-    sharing = {"share": True, "on_rebalance": count_partitions} if options.mode == "shared" else {}
+    sharing = {"on_rebalance": count_partitions} if options.mode == "shared" else {"share": False}
     client.group(options.group).consume(options.topics, handle, signals=options.count == 1, **sharing)
 
 

@@ -36,10 +36,10 @@ const services = {
   },
 
   // consume:orders.*
-  audit: () => bus.consume("orders.*", "audit", print, { skipErased: true, signal }),
+  audit: () => bus.consume("orders.*", "audit", print, { signal }),
 
   // consume:orders.*
-  replay: () => bus.consume("orders.*", `replay-${Date.now()}`, print, { start: "earliest", skipErased: true, signal }),
+  replay: () => bus.consume("orders.*", `replay-${Date.now()}`, print, { start: "earliest", signal }),
 
   // consume:orders.events produce:dead.billing
   billing() {

@@ -44,7 +44,7 @@ OPTIONS = [
     Option("commit_interval", "commitIntervalMs", COMMITS_BY_ITSELF),
     Option("default_from", "start", "work --default-from"),
     Option("default_from", "start", "consume --default-from"),
-    Option("skip_erased", "skipErased", "consume --skip-erased"),
+    Option("skip_erased", "skipErased", Lacks("with a group, the commands always skip them")),
     Option("page_size", "pageSize", "consume --page-size"),
     Option("size", "size", NO_BATCHES),
     Option("max_wait", "maxWaitMs", NO_BATCHES),
@@ -96,6 +96,20 @@ def test_javascript_declares_the_options_of_the_table():
 def test_the_javascript_reference_lists_the_options_of_the_table():
     rows = source_between("docs/reference/javascript-client.md", "| `consume(", "| `work(")
     assert set(re.findall(r"`(\w+)`", rows)) == names_in("javascript") - {"signal"}
+
+
+@pytest.mark.parametrize(
+    ("python", "javascript"),
+    [
+        ({"share": None}, "share = true"),
+        ({"skip_erased": True}, "skipErased = true"),
+        ({"default_from": "earliest"}, 'start = "earliest"'),
+    ],
+)
+def test_the_clients_have_the_same_defaults(python, javascript):
+    for method in (Group.consume, Group.consume_batches):
+        assert {name: inspect.signature(method).parameters[name].default for name in python} == python
+    assert javascript in source_between("ayder/http/javascript/client/client.js", "async #consume(", "rejectUnknown(unknown)")
 
 
 @pytest.mark.parametrize("usage", sorted(names_in("command_line")))

@@ -56,7 +56,7 @@ def test_the_error_keeps_its_type_and_names_the_option(into, kind):
 
 
 @pytest.mark.parametrize("method", ["consume", "consume_batches"])
-@pytest.mark.parametrize("options", [{"follow": False}, {"share": True, "idle_timeout": 0.01}])
+@pytest.mark.parametrize("options", [{"follow": False}, {"idle_timeout": 0.01}])
 def test_a_consumer_commits_past_the_records_that_it_skips(ayder, name, method, options):
     values = []
     group = ayder.group(uuid.uuid4().hex)
@@ -64,7 +64,7 @@ def test_a_consumer_commits_past_the_records_that_it_skips(ayder, name, method, 
     def handle(argument):
         values.extend(record.json() for record in (argument if isinstance(argument, list) else [argument]))
 
-    getattr(group, method)(name, handle, skip_erased=True, **options)
+    getattr(group, method)(name, handle, **options)
     assert (values, group.info()["lag"]) == ([2, 4], 0)
 
 

@@ -57,9 +57,21 @@ def test_a_later_block_does_not_apply_the_operations_of_one_that_raised(ayder):
     assert [entry.key for entry in ayder.kv("reused").items()] == ["second"]
 
 
-def test_a_forgotten_block_causes_a_warning(ayder):
-    with pytest.warns(RuntimeWarning, match="never applied"):
-        ayder.transaction().put("forgotten", "k", "x")
+def test_an_operation_outside_the_block_raises(ayder):
+    changes = ayder.transaction()
+    with pytest.raises(RuntimeError, match="nothing would be stored"):
+        changes.put("forgotten", "k", "x")
+    with changes:
+        pass
+    with pytest.raises(RuntimeError, match="nothing would be stored"):
+        changes.put("forgotten", "k", "x")
+
+
+def test_a_record_cannot_be_committed_for_another_group_than_its_own(ayder):
+    ayder.topic("mistyped").send("tea")
+    (record,) = ayder.group("billing").read("mistyped")
+    with pytest.raises(ValueError, match="'biling' cannot commit"), ayder.transaction() as changes:
+        changes.commit("biling", record)
 
 
 def test_the_async_client_supports_transactions(ayder_node: Node) -> None:

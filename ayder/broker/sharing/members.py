@@ -7,7 +7,8 @@ A heartbeat says which assignment the member *holds*: it may be handling those r
 
 The second step is skipped if the owner leaves or its lease ends.
 
-Invariant: a partition has at most one *owner*, the member that holds it or was last offered it. Only its commits count.
+Invariant: a partition has at most one *owner*, the member that holds it or was last offered it. Only its commits count,
+and those of lapsed members.
 
 **Late heartbeats.** A heartbeat repeats the stamp of the last response, as its *sequence*. One that is no newer than the last
 changes nothing, and gets the same response. A member must not adopt an offer after it has sent a further heartbeat, whose lost
@@ -21,11 +22,13 @@ else of the topics that existed before. A heartbeat with an earlier leader's seq
 therefore only gets a new sequence, and the member is admitted when it repeats that.
 
 **A lapsed member** has lost its lease, or has left because its handler was slow. It may still commit in a partition until that is
-reset, or a record whose handler outlasts the lease would be repeated for ever. Its transactions count only until the partition
-is offered to another member, because they must happen once. A plain commit only moves the offset past handled records.
+reset, or a record whose handler outlasts the lease would be repeated for ever. Several members may thus have read the same
+records. The first that moves the offset *overtakes* the others. Their transactions are refused, because those must happen once,
+and an owner must release the partition and read it again. Their plain commits still count, since an offset never moves back.
 
-**A filter** makes a member commit past the other records, so members of the same topics must have the same one. A newcomer with
-another gets nothing. It is refused once its *rival* has sent a heartbeat, and so has shown that it was not killed.
+**A filter** makes a member commit past the other records, so the members that read a topic must have the same one. A member gets
+nothing of a topic that a *rival*, one with another filter, reads already. It is refused once the rival has sent a further
+heartbeat, and so has shown that it was not killed.
 
 **A reset** of a partition's offset makes its owner's position *void*. The owner's commits are then ignored, and it must release
 the partition before it gets it again. Every node notes the resets that it applies, in case it leads before the owner has heard.
@@ -41,6 +44,7 @@ import attrs
 
 from ayder.broker.sharing.assignments import NO_STAMP, NOTHING, Assignment, Committer, Stamp
 from ayder.broker.sharing.balancing import Topics, divide
+from ayder.broker.sharing.lapsed import Claim, Claims
 from ayder.model.errors import AyderError, ErrorCode
 from ayder.model.records import partition_uid, topic_of
 from ayder.model.resources import LimitReached, Resource
@@ -49,8 +53,6 @@ LEASE_MS: Final = 10_000
 _MARGIN_MS: Final = 100
 """How much longer than a lease the leader waits, because a member's clock may run slower than its own."""
 _MAX_RESETS: Final = 10_000
-_MAX_LAPSED_PARTITIONS: Final = 100_000
-_MAX_LAPSED_IN_PARTITION: Final = 16
 _MAX_TIMED_OUT_GROUPS: Final = 10_000
 _PROVISIONAL: Final = 0
 """Replaces the applied index in the sequence that a new leader gives to a member before it admits it."""
@@ -90,8 +92,8 @@ class Member:
     token: str
     topics: Topics = ()
     filter: str = ""
-    is_accepted: bool = False
-    """Whether its filter has been found to be that of the other members."""
+    rival_since_ms: int | None = None
+    """When it began to wait for a rival, if it does."""
     joined_ms: int = 0
     seen_ms: int = 0
     last_sequence: Stamp | None = None
@@ -100,8 +102,8 @@ class Member:
     offer: Offer = Offer(NOTHING, NO_STAMP, 0)
     void: set[int] = attrs.Factory(set)
     """The partitions of ``held`` and ``offer`` in which it may not commit."""
-    taken: set[int] = attrs.Factory(set)
-    """The partitions that have been offered to others since it lapsed."""
+    overtaken: set[int] = attrs.Factory(set)
+    """Those in which a lapsed member has committed since it got them."""
 
     @property
     def partitions(self) -> frozenset[int]:
@@ -110,8 +112,8 @@ class Member:
     def reads_with(self, committer: Committer, uid: int) -> bool:
         return any(each.stamp == committer.stamp and uid in each.uids for each in (self.held, self.offer.assignment))
 
-    def reads_any(self, topics: Topics) -> bool:
-        return not dict(self.topics).keys().isdisjoint(dict(topics))
+    def reads_any(self, topic_ids: Container[int]) -> bool:
+        return any(topic_id in topic_ids for topic_id, _ in self.topics)
 
     def has_expired(self, now_ms: int) -> bool:
         return now_ms >= self.seen_ms + LEASE_MS + _MARGIN_MS
@@ -128,6 +130,14 @@ class _Group:
         if self.shares is None:
             self.shares = divide({name: each.topics for name, each in self.members.items()}, self.owners)
         return self.shares[member.name]
+
+    def has_silent_owner(self, newcomer: Member, now_ms: int) -> bool:
+        """Return whether an owner in a member's topics has sent no heartbeat since that joined, and so may have been killed."""
+        if now_ms > newcomer.joined_ms + LEASE_MS + _MARGIN_MS:  # its lease has ended by now
+            return False
+        topic_ids = dict(newcomer.topics)
+        owners = (self.members[name] for uid, name in self.owners.items() if topic_of(uid) in topic_ids)
+        return any(owner is not newcomer and owner.seen_ms <= newcomer.joined_ms for owner in owners)
 
     def release(self, member: Member, uids: Collection[int]) -> None:
         for uid in uids:
@@ -151,8 +161,7 @@ class Members:
         self._responses = 0
         self._resets = OrderedDict[tuple[str, int], int]()
         """By group and partition, the applied index just before the most recent resets."""
-        self._lapsed = OrderedDict[tuple[str, int], list[Member]]()
-        """By group and partition, the members that have lapsed since its last reset."""
+        self._claims = Claims()
         self._timeouts = OrderedDict[str, int]()
         """By group, how many of the members that left last did so because their handler had timed out."""
 
@@ -163,7 +172,7 @@ class Members:
         self._by_age.clear()
         self._per_token.clear()
         self._timeouts.clear()
-        self._lapsed.clear()
+        self._claims = Claims()
         self._recovered_at_ms = now_ms + LEASE_MS + _MARGIN_MS
         self._inherited_index = applied_index
         self._first_new_topic_id = next_topic_id
@@ -184,11 +193,11 @@ class Members:
                 return Offer(beat.holds, self._stamp(_PROVISIONAL), min(lease_ms, LEASE_MS), is_provisional=True)
             member = self._admit(beat)
 
-        if not member.is_accepted and self._has_rival(member, beat):
-            beat = beat._replace(topics=())
         if member.last_sequence is None or member.last_sequence < beat.sequence:
             if beat.holds not in (member.held, member.offer.assignment, NOTHING):
                 raise _lease_lost(beat.name)
+            if member.filter and member.topics != beat.topics:
+                beat = beat._replace(topics=self._without_rivals(member, beat))
             self._update(member, beat, self._stamp(applied_index), withheld)
         member.seen_ms = max(member.seen_ms, beat.arrived_ms)
         self._by_age.move_to_end((beat.group, beat.name))
@@ -203,21 +212,31 @@ class Members:
         """Return whether another member could take any partition of this one. A provisional member has none."""
         if (member := self._by_age.get((group, name))) is None:
             return False
-        return any(each is not member and each.reads_any(member.topics) for each in self._groups[group].members.values())
+        topic_ids = dict(member.topics)
+        return any(each is not member and each.reads_any(topic_ids) for each in self._groups[group].members.values())
 
-    def _has_rival(self, member: Member, beat: Heartbeat) -> bool:
-        """Return whether a newcomer must wait for a silent member with another filter. Raises if such a member is alive."""
-        others = self._groups[beat.group].members.values() if member.filter and not member.held.uids else ()
-        rivals = [each for each in others if each.filter not in ("", member.filter) and each.reads_any(beat.topics)]
-        if alive := next((each for each in rivals if each.seen_ms > member.joined_ms), None):
-            self._remove(beat.group, member)
-            raise AyderError(
-                ErrorCode.CONDITION_FAILED,
-                f"the member {alive.name} reads as group {beat.group} with another filter, so each would skip the other's "
-                "records; use a group for each filter",
-            )
-        member.is_accepted = not rivals
-        return bool(rivals)
+    def _without_rivals(self, member: Member, beat: Heartbeat) -> Topics:
+        """Return those of a heartbeat's topics that no rival reads. Raises ``AyderError`` if a rival is alive."""
+        group = self._groups[beat.group]
+        added = dict(beat.topics).keys() - dict(member.topics).keys()
+        rivals = [each for each in group.members.values() if each.filter not in ("", member.filter) and each.reads_any(added)]
+        if member.last_sequence is None and member.held.uids:
+            # It is an owner from an earlier leader, so it was first, although this leader has heard of the rivals before.
+            for rival in rivals:
+                rival.topics = ()
+            return beat.topics
+        if not rivals:
+            member.rival_since_ms = None
+            return beat.topics
+
+        if member.rival_since_ms is None:
+            member.rival_since_ms = beat.arrived_ms
+        for rival in rivals:
+            if rival.seen_ms > member.rival_since_ms:
+                self._remove(beat.group, member, has_lapsed=True)
+                raise _other_filter(beat.group, rival.name)
+        taken = added & {topic_id for rival in rivals for topic_id, _ in rival.topics}
+        return tuple([(topic_id, count) for topic_id, count in beat.topics if topic_id not in taken])
 
     def _stamp(self, applied_index: int) -> Stamp:
         self._responses += 1
@@ -265,6 +284,7 @@ class Members:
         member.last_sequence = beat.sequence
         member.held = beat.holds
         member.void &= member.held.uids
+        member.overtaken &= member.held.uids
         if member.topics != beat.topics:
             member.topics = beat.topics
             group.shares = None
@@ -275,10 +295,9 @@ class Members:
         due = {uid for uid in member.held.uids if uid < first_known_uid} | {uid for uid in share if uid >= first_known_uid}
         if withheld:
             due = {uid for uid in due if topic_of(uid) not in withheld}
-        available = frozenset([uid for uid in due - member.void if group.owners.get(uid, member.name) == member.name])
-
-        owners = () if available else (group.members[name] for name in set(group.owners.values()))
-        may_follow_a_kill = any(each.seen_ms <= member.joined_ms and each.reads_any(member.topics) for each in owners)
+        current = due - member.void - member.overtaken
+        available = frozenset([uid for uid in current if group.owners.get(uid, member.name) == member.name])
+        may_follow_a_kill = not available and group.has_silent_owner(member, beat.arrived_ms)
 
         # An unchanged set keeps its stamp, or the member would start again for nothing.
         assignment = member.held
@@ -289,13 +308,10 @@ class Members:
             stamp,
             LEASE_MS,
             awaits_recovery=any(uid < first_known_uid and uid not in available for uid in share),
-            awaits_owner=available != due or may_follow_a_kill or not member.is_accepted,
+            awaits_owner=available != due or may_follow_a_kill or member.rival_since_ms is not None,
         )
         group.release(member, owned_before - member.partitions)
         group.owners.update(dict.fromkeys(available, member.name))
-        for uid in available - owned_before:
-            for lapsed in self._lapsed.get((beat.group, uid), ()):
-                lapsed.taken.add(uid)
 
     def _expire(self, now_ms: int) -> None:
         while self._by_age:
@@ -317,10 +333,10 @@ class Members:
 
         group = self._groups[group_name]
         if has_lapsed:
-            for uid in member.partitions - member.void:
-                self._lapsed[group_name, uid] = [*self._lapsed.pop((group_name, uid), ()), member][-_MAX_LAPSED_IN_PARTITION:]
-            while len(self._lapsed) > _MAX_LAPSED_PARTITIONS:
-                self._lapsed.popitem(last=False)
+            for assignment in {member.held, member.offer.assignment}:
+                committer = Committer(member.name, assignment.stamp)
+                for uid in assignment.uids - member.void:
+                    self._claims.add(group_name, uid, Claim(committer, is_overtaken=uid in member.overtaken))
         group.release(member, member.partitions)
         group.shares = None
         del group.members[member.name]
@@ -332,39 +348,53 @@ class Members:
             del self._per_token[member.token]
 
     # -- commits --------------------------------------------------------------------------------------------------
-    def may_commit(self, group: str, committer: Committer, token: str, uid: int, now_ms: int, *, is_plain: bool = False) -> bool:
-        """Return whether a member still owns a partition, as it did when it read the records.
+    def may_commit(self, group: str, committer: Committer, uid: int, now_ms: int, *, is_plain: bool = False) -> bool:
+        """Return whether a member's transaction counts in a partition, or with ``is_plain``, its commit outside one.
 
-        Raises ``AyderError`` if this leader cannot know that yet (member_unknown), or the member is another token's (forbidden).
+        Any token may ask, because one that may commit for the group can also do so without naming a member. Raises
+        ``AyderError`` (member_unknown) if this leader cannot tell yet.
         """
-        member = self._find(group, committer.name, token)
+        member = self._by_age.get((group, committer.name))
         term = committer.stamp.term
         is_inherited = member is None and term < self.term and self._is_recovering(now_ms)
         if is_inherited or term > self.term:
             text = f"the leader has changed, and needs a heartbeat from the member {committer.name!r} first; nothing happened"
             raise AyderError(ErrorCode.MEMBER_UNKNOWN, text)
-        lapsed = (each for each in self._lapsed.get((group, uid), ()) if (each.name, each.token) == (committer.name, token))
-        member = member or next(lapsed, None)
-        if member is None or uid in member.void or (uid in member.taken and not is_plain):
-            return False
-        return member.reads_with(committer, uid)
+        if member is not None and member.reads_with(committer, uid):
+            return uid not in member.void and (is_plain or uid not in member.overtaken)
+        return any(claim.committer == committer and (is_plain or not claim.is_overtaken) for claim in self._claims.on(group, uid))
+
+    def has_other_owner(self, group: str, committer: Committer, uid: int) -> bool:
+        """Return whether a partition has an owner that has not read it with this committer's assignment."""
+        owner = self._owner(group, uid)
+        return owner is not None and not owner.reads_with(committer, uid)
+
+    def note_commit(self, group: str, committer: Committer, uid: int) -> None:
+        """Let a member overtake the others that have read a partition. Call this when its commit is accepted."""
+        for claim in self._claims.on(group, uid):
+            claim.is_overtaken |= claim.committer != committer
+        owner = self._owner(group, uid)
+        if owner is not None and not owner.reads_with(committer, uid):
+            owner.overtaken.add(uid)
+
+    def _owner(self, group: str, uid: int) -> Member | None:
+        state = self._groups.get(group)
+        return state.members[state.owners[uid]] if state is not None and uid in state.owners else None
 
     def note_reset(self, group: str, uid: int, applied_index: int) -> None:
         """Make the position of a partition's owner void. Call this when a reset is submitted, and again when it is applied."""
-        self._lapsed.pop((group, uid), None)
+        self._claims.drop(group, uid)
         self._resets[group, uid] = applied_index
         self._resets.move_to_end((group, uid))
         if len(self._resets) > _MAX_RESETS:
             self._resets.popitem(last=False)
-        state = self._groups.get(group)
-        if state is not None and uid in state.owners:
-            state.members[state.owners[uid]].void.add(uid)
+        if (owner := self._owner(group, uid)) is not None:
+            owner.void.add(uid)
 
     def note_removal(self, group: str) -> None:
         """Make the positions of a deleted group's owners void, also in the partitions that have no commit to reset."""
         self._timeouts.pop(group, None)
-        for key in [key for key in self._lapsed if key[0] == group]:
-            del self._lapsed[key]
+        self._claims.drop_group(group)
         state = self._groups.get(group, _Group())
         for uid, name in state.owners.items():
             state.members[name].void.add(uid)
@@ -391,7 +421,7 @@ class Members:
         if state is None:
             return 0
         live = [member for member in state.members.values() if not member.has_expired(now_ms)]
-        return sum(any(topic_id in topic_ids for topic_id, _ in member.topics) for member in live)
+        return sum(member.reads_any(topic_ids) for member in live)
 
     def count_unowned(self, group: str, uids: Collection[int], now_ms: int) -> int:
         """Return how many of these partitions have no live owner in a group."""
@@ -407,6 +437,14 @@ class Members:
     def most_of_one_token(self, now_ms: int) -> int:
         live = Counter([member.token for member in self._by_age.values() if not member.has_expired(now_ms)])
         return max(live.values(), default=0)
+
+
+def _other_filter(group: str, rival: str) -> AyderError:
+    text = (
+        f"the member {rival} reads as group {group} with another filter, so each would skip the other's records; use a group "
+        "for each filter, or stop the old members before you change it"
+    )
+    return AyderError(ErrorCode.CONDITION_FAILED, text)
 
 
 def _lease_lost(name: str) -> AyderError:

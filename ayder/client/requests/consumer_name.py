@@ -55,7 +55,7 @@ class ConsumerName:
             self._has_warned_of_members = True
             logger.warning(
                 "this consumer does not share, so it pauses the members of group %s (%s running) until it stops; to read beside "
-                "them, use share=True, or --share in the CLI",
+                "them, let it follow from the group's offsets, or use another group",
                 self._group,
                 members,
             )
@@ -67,8 +67,8 @@ class ConsumerName:
             self._others.clear()
         self._others.add(other)
         logger.warning(
-            "%s also reads these partitions as group %s, so both handle every record; to divide them, give all its consumers "
-            "share=True, or --share in the CLI",
+            "%s also reads these partitions as group %s, so both handle every record; only consumers that follow from the "
+            "group's offsets divide them",
             other,
             self._group,
         )

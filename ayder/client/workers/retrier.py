@@ -17,11 +17,11 @@ from typing import Generic
 from ayder.client.errors import AyderError
 from ayder.client.reading import R
 from ayder.client.requests.plans import Pause, Plan, until_stopped
-from ayder.client.several_topics import SeveralTopicsReader
 from ayder.client.workers.consumer import BaseConsumer
 from ayder.client.workers.dead_letters import DeadLetters
 from ayder.client.workers.failing_records import FailingRecord, FailingRecords
 from ayder.client.workers.failures import causes, describe
+from ayder.client.workers.member_reader import MemberReader
 from ayder.client.workers.membership import REQUEST_S, Membership, TopicPartition, is_rejection
 from ayder.client.workers.retry_settings import RetrySettings
 from ayder.client.workers.turn import Turn
@@ -39,7 +39,7 @@ class Retrier(Generic[R]):
     def __init__(
         self,
         consumer: BaseConsumer[R],
-        reader: SeveralTopicsReader[R],
+        reader: MemberReader[R],
         membership: Membership,
         settings: RetrySettings,
         dead_letters: DeadLetters | None,

@@ -161,11 +161,12 @@ class Turn(Generic[R]):
                 return
 
     def _add(self, records: Sequence[R]) -> None:
-        if self._handling.is_skipped is None:
+        is_skipped = self._handling.is_skipped
+        if is_skipped is None or not (self._skipped or any(map(is_skipped, records))):
             self._waiting += records
             return
         for record in records:
-            if self._handling.is_skipped(record):
+            if is_skipped(record):
                 self._skipped[record.topic, record.partition] = record
             else:
                 self._skipped.pop((record.topic, record.partition), None)

@@ -183,14 +183,14 @@ export interface ConsumeOptions {
   /** A group's running consumers always divide its partitions, and need the same filter. */
   share?: true;
   /**
-   * With `share`, the time after which a running handler loses the partitions. It is not interrupted, and the consumer joins
-   * again when it returns. With retries, the call is abandoned instead, and counts as an attempt. Default: 300,000.
+   * The time after which a running handler loses the partitions, if another member can have them. It is not interrupted, and the
+   * consumer joins again when it returns. With retries, the call is abandoned instead, and counts as an attempt. Default: 300,000.
    */
   handlerTimeoutMs?: number;
-  /** With `share`, this is called and awaited between records when the partitions have changed, and after a clean stop. */
+  /** Called and awaited between records when the partitions have changed, and after a clean stop. */
   onRebalance?: (gained: TopicPartition[], lost: TopicPartition[]) => unknown;
   /**
-   * With `share`, the topic for records that fail their last attempt. This and the next two options each turn on retries: a
+   * The topic for records that fail their last attempt. This and the next two options each turn on retries: a
    * failure pauses only its partition. Without this topic, a record is retried for ever.
    */
   deadLetter?: string;

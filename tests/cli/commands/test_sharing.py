@@ -8,7 +8,7 @@ import sys
 
 import pytest
 
-from ayder.cli.exit_codes import USAGE_ERROR
+from ayder.cli.exit_codes import REFUSED, USAGE_ERROR
 from ayder.client import Client
 from tests.support.waiting import HANG_S
 
@@ -25,7 +25,7 @@ def start(node, *words):
     return subprocess.Popen(command, env=environment, stdout=subprocess.PIPE, stderr=subprocess.PIPE)
 
 
-@pytest.mark.parametrize("words", [["--from", "latest"], ["--to", "5"], ["-n", "0"], ["-p", "0"], ["--curl"]])
+@pytest.mark.parametrize("words", [["--from", "earliest"], ["--to", "5"], ["-n", "0"], ["-p", "0"], ["--curl"]])
 def test_share_refuses_options_that_choose_records(cli, words):
     result = cli("consume", "t", "-g", "g", "--share", *words)
     assert result.code == USAGE_ERROR
@@ -49,6 +49,30 @@ def test_share_follows_is_listed_and_commits_at_sigterm(cli, node, client):
         assert process.wait(HANG_S) == -signal.SIGTERM
     assert client.group("packing").info()["lag"] == 0
     assert client.group("packing").info()["members"] == []
+
+
+@pytest.mark.slow
+def test_a_group_with_running_members_is_refused_unless_the_command_shares(cli, node, client):
+    client.topic("served").create(1)
+    client.topic("served").send("first")
+    with start(node, "served", "-g", "service", "-f") as service:
+        assert service.stdout.readline() == b"first\n"
+        try:
+            for words in ([], ["-f"]):
+                assert cli("consume", "served", "-g", "service", *words).code == REFUSED
+            assert cli("consume", "served", "-g", "service", "--share", "--idle-timeout", "1ms").code == 0
+        finally:
+            service.terminate()
+
+
+def test_latest_applies_only_to_a_new_group_and_erased_records_are_skipped(cli, client):
+    topic = client.topic("restarted")
+    topic.send("before", partition=0)
+    assert cli("consume", "restarted", "-g", "restarting", "--from", "latest").lines == []
+    topic.send("erased", key="ann", partition=0)
+    topic.send("meanwhile", partition=0)
+    client.erase("ann", "restarted")
+    assert cli("consume", "restarted", "-g", "restarting", "--from", "latest").lines == ["meanwhile"]
 
 
 def test_a_command_that_has_ended_does_not_keep_members_waiting(cli, client, monkeypatch):
@@ -83,7 +107,7 @@ def test_seek_and_from_warn_but_succeed(cli, node, client, position):
     client.topic(name).send("first", partition=0)
     assert "warning" not in cli("group", "seek", name, name, *position).err
     assert cli("consume", name, "-g", name).lines == ["first"]
-    with start(node, name, "-g", name, "--from", "latest") as process:
+    with start(node, name, "-g", name, "--from", "earliest") as process:
         assert b"overrides the commit" in process.communicate()[1]
 
     seek = cli("group", "seek", name, name, *position)

@@ -202,7 +202,7 @@ class World:
         return self.processes[-1]
 
     def member(self, name, *arguments, **options):
-        return self.process(name).consume(*arguments, share=True, **options)
+        return self.process(name).consume(*arguments, **options)
 
     async def create(self, topic="t", partitions=2, records=0):
         await self.leader.post("/broker/topics", {"name": topic, "partitions": partitions})

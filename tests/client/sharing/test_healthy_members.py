@@ -130,7 +130,7 @@ async def test_members_resume_as_soon_as_a_consumer_that_does_not_share_has_ende
         await world.create(partitions=1)
         ann = world.member("ann")
         await trio.sleep(1)
-        await world.process("look").consume(topics, idle_timeout=3).ended()
+        await world.process("look").consume(topics, share=False, idle_timeout=3).ended()
         assert "pauses the members of group g" in caplog.text
         await world.produce(partitions=1)
         await trio.sleep(1.5)

@@ -5,9 +5,10 @@ from urllib.parse import urlsplit
 import pytest
 
 from ayder.client import Forbidden
-from ayder.client.reading import Options
+from ayder.client.reading import Options, Origin
 from ayder.client.records import Record
-from ayder.client.several_topics import SeveralTopicsReader
+from ayder.client.workers.member_reader import MemberReader
+from ayder.client.workers.membership import Assignment
 from ayder.config.settings import HttpConfig
 from tests.client.fake_cluster import FakeCluster, answer, parameters
 
@@ -18,10 +19,8 @@ from tests.client.fake_cluster import FakeCluster, answer, parameters
 def test_the_list_fills_the_rest_of_the_line(topic, patterns, assignment_length):
     cluster = FakeCluster(a=answer(403))
     topics = ",".join([topic, *(f"{'unused' * 15}{number}*" for number in range(patterns))])
-    reader = SeveralTopicsReader(
-        cluster.policy(), topics, Record, Options(None, follow=False, limit=None, partitions=None, group="g")
-    )
-    reader.assign("a" * assignment_length, "member")
+    reader = MemberReader(cluster.policy(), topics, Record, Options(None, follow=False, limit=None, partitions=None, group="g"))
+    reader.assign(Assignment("a" * assignment_length, "member", frozenset()), Origin())
     reader.leave_out((topic, number) for number in range(1024))
     with pytest.raises(Forbidden):
         cluster.run(reader.next_page())

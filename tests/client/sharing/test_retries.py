@@ -56,7 +56,7 @@ async def dead_letters(world):
 @pytest.mark.parametrize(
     ("options", "error", "text"),
     [
-        ({"share": False, "backoff": [1]}, ValueError, "only with share"),
+        ({"share": False, "backoff": [1]}, ValueError, "need a consumer that shares"),
         ({"max_attempts": 2}, ValueError, "requires dead_letter"),
         ({"max_attempts": 0, "dead_letter": "dead"}, ValueError, "at least 1"),
         ({"max_attempts": 2.5, "dead_letter": "dead"}, TypeError, "int or math.inf"),

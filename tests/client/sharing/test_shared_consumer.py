@@ -1,4 +1,4 @@
-"""``consume(share=True)``, one rule at a time, in virtual time."""
+"""A consumer that shares, one rule at a time, in virtual time."""
 
 import pytest
 import trio
@@ -19,7 +19,7 @@ def offsets(process, partition=0, topic="t"):
 
 
 @pytest.mark.parametrize(
-    "options", [{"start": "latest"}, {"limit": 1}, {"partition": 0}, {"follow": False}, {"handler_timeout": 0}]
+    "options", [{"start": "earliest"}, {"limit": 1}, {"partition": 0}, {"follow": False}, {"handler_timeout": 0}]
 )
 def test_it_refuses_options_that_choose_records(options):
     with Client() as client, pytest.raises(ValueError, match=next(iter(options))):
@@ -29,7 +29,7 @@ def test_it_refuses_options_that_choose_records(options):
 async def test_it_refuses_a_rocket_topic():
     async with simulated() as world:
         await world.leader.post("/broker/topics", {"name": "t", "storage": "rocket"})
-        ann = world.member("ann")
+        ann = world.member("ann", share=True)
         await ann.ended()
         assert isinstance(ann.error, Invalid)
         assert "rocket" in ann.error.message
@@ -107,7 +107,7 @@ async def test_a_former_owners_transaction_is_rejected_and_the_consumer_rejoins(
                     changes.send("out", f"{process.name} {record.offset}")
                     changes.commit("g", record)
 
-            return process.consume("t", copy, share=True, handler_timeout=2)
+            return process.consume("t", copy, handler_timeout=2)
 
         ann = copy_with(world.process("ann"), [5])
         await trio.sleep(1)
@@ -140,7 +140,7 @@ async def test_a_handler_that_retries_after_a_conflict_does_not_retry_after_the_
     async with simulated() as world:
         await world.create(partitions=1, records=1)
         ann = world.process("ann")
-        ann.consume("t", count, share=True, handler_timeout=2)
+        ann.consume("t", count, handler_timeout=2)
         await trio.sleep(10)
         assert (delays, conflicts, ann.has_ended) == ([], [], False)
 
@@ -156,7 +156,7 @@ async def test_a_transaction_commits_a_batch_in_each_of_its_partitions():
     async with simulated() as world:
         await world.create(partitions=2, records=3)
         ann = world.process("ann")
-        ann.consume("t", commit_and_hang, share=True, method="consume_batches", size=6)
+        ann.consume("t", commit_and_hang, method="consume_batches", size=6)
         await trio.sleep(3)
         assert sorted((await world.committed()).values()) == [3, 3]
 
@@ -231,9 +231,9 @@ async def test_a_stop_just_after_an_election_still_commits():
 async def test_it_waits_for_a_consumer_that_does_not_share_and_says_why(caplog):
     async with simulated() as world:
         await world.create(partitions=1, records=1)
-        old = world.process("old").consume(commit_interval=NEVER_S)
+        old = world.process("old").consume(share=False, commit_interval=NEVER_S)
         await trio.sleep(1)
-        ann = world.member("ann", idle_timeout=1)
+        ann = world.member("ann")
         await trio.sleep(40)
         assert "old-0 reads topic t as group g without sharing" in caplog.text
         await old.stop()

@@ -105,7 +105,7 @@ class Run:
             await trio.sleep(1 if is_quick else self.random.choice(self.handler_times))
             await copy(process, [record])
 
-        process.consume("t.*", handle, share=True, handler_timeout=HANDLER_TIMEOUT_S)
+        process.consume("t.*", handle, handler_timeout=HANDLER_TIMEOUT_S)
 
     def stop(self):
         if len(self.running) > 1:
@@ -224,7 +224,7 @@ class RunWithRetries(Run):
             if trio.current_time() < deadline:
                 self.failed_calls.subtract(alone)
 
-        options = {"share": True, "handler_timeout": HANDLER_TIMEOUT_S}
+        options = {"handler_timeout": HANDLER_TIMEOUT_S}
         options |= {"dead_letter": "dead", "max_attempts": self.max_attempts, "backoff": [0.5, 2]}
         if self.random.random() < 0.5:
             process.consume("t.*", handle_batch, method="consume_batches", size=4, max_wait=0.2, **options)
@@ -328,7 +328,7 @@ async def test_faults_give_each_record_one_copy_or_one_dead_letter(seed):
 
 
 async def test_it_finds_a_second_copy_if_a_late_handler_may_commit(monkeypatch):
-    monkeypatch.setattr(Members, "may_commit", lambda *_: True)
+    monkeypatch.setattr(Members, "may_commit", lambda *_, **__: True)
     with pytest.RaisesGroup(WrongOutput, flatten_subgroups=True, allow_unwrapped=True):
         for seed in range(30):
             await fail_among_joins_and_stops(seed)

@@ -17,10 +17,10 @@ pytestmark = pytest.mark.slow
 async def test_two_consumers_of_the_same_partitions_each_warn_once(caplog, topics, first, second, warnings):
     async with simulated() as world:
         await world.create(partitions=3)
-        ann = world.process("ann").consume(topics, partition=first)
-        world.process("bob").consume(topics, partition=second)
+        ann = world.process("ann").consume(topics, share=False, partition=first)
+        world.process("bob").consume(topics, share=False, partition=second)
         await trio.sleep(35)
-        assert sum("as group g" in message and "share" in message for message in caplog.messages) == warnings
+        assert sum("both handle every record" in message for message in caplog.messages) == warnings
         assert all("ayder-consumer" in exchange.headers for exchange in ann.link.sent)
         assert not any("/members/" in exchange.url for exchange in ann.link.sent)
 
@@ -28,10 +28,10 @@ async def test_two_consumers_of_the_same_partitions_each_warn_once(caplog, topic
 async def test_a_successor_gets_no_warning(caplog):
     async with simulated() as world:
         await world.create()
-        ann = world.process("ann").consume()
+        ann = world.process("ann").consume(share=False)
         await trio.sleep(1)
         ann.kill()
-        world.process("bob").consume()
+        world.process("bob").consume(share=False)
         await trio.sleep(1)
         await world.produce()
         await trio.sleep(30)
@@ -52,16 +52,16 @@ async def test_a_start_that_overrides_a_commit_is_logged_once(caplog, topics):
         await world.create(records=2)
         await world.process("first").consume(topics, start="earliest", limit=1).ended()
         assert caplog.messages == []
-        second = world.process("second").consume(topics, start="latest", follow=False)
+        second = world.process("second").consume(topics, start=-1, follow=False)
         await second.ended()
-        assert second.handled == []
+        assert len(second.handled) == 1
         assert ["overrides the commit" in message for message in caplog.messages] == [True]
 
 
 async def test_a_seek_logs_that_a_consumer_can_undo_it(caplog):
     async with simulated() as world:
         await world.create(records=1)
-        world.process("ann").consume()
+        world.process("ann").consume(share=False)
         await trio.sleep(1)
         await world.process("operator").client.group("g").seek("t", "earliest")
         assert "can undo the seek" in caplog.text

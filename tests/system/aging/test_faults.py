@@ -123,7 +123,9 @@ FAULTS = [
         "erased|read returned",
         Jobs,
     ),
-    fault("any member may commit", f"{MEMBERS}.Members.may_commit", lambda *_: True, "former owner|undone a reset", Sharing),
+    fault(
+        "any member may commit", f"{MEMBERS}.Members.may_commit", lambda *_, **__: True, "former owner|undone a reset", Sharing
+    ),
     fault("members miss a seek", f"{MEMBERS}.Members.note_reset", lambda *_: None, "a reset", Sharing),
     fault(
         "a new leader does not wait",

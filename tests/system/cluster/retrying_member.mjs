@@ -54,7 +54,7 @@ async function handle(records) {
 }
 
 const retries = { deadLetter: "dead", maxAttempts: Infinity, backoffMs: [100], handlerTimeoutMs: 3000 };
-const options = { share: true, ...retries, commitIntervalMs: 1000, signal: stop.signal };
+const options = { ...retries, commitIntervalMs: 1000, signal: stop.signal };
 if (kind === "javascript-batches") {
   await connect().consumeBatches("events", "ledger", handle, { size: 20, maxWaitMs: 300, ...options });
 } else {

@@ -11,7 +11,7 @@ import anyio
 from ayder.client import AsyncClient, Client, PermanentError
 
 KIND, DIRECTORY = sys.argv[1], Path(sys.argv[2]).parent
-OPTIONS = {"share": True, "dead_letter": "dead", "max_attempts": math.inf, "backoff": [0.1], "handler_timeout": 3, "grace": 0}
+OPTIONS = {"dead_letter": "dead", "max_attempts": math.inf, "backoff": [0.1], "handler_timeout": 3, "grace": 0}
 DATABASE_TIMEOUT_S = 1
 
 

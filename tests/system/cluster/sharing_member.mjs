@@ -25,4 +25,4 @@ async function handle(record) {
   await bus.request("POST", "/broker/transaction", { body: { operations }, idempotencyKey: randomUUID() });
 }
 
-await bus.consume("events", "ledger", handle, { share: true, commitIntervalMs: 1000, signal: stop.signal });
+await bus.consume("events", "ledger", handle, { commitIntervalMs: 1000, signal: stop.signal });

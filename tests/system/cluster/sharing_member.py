@@ -33,7 +33,7 @@ def consume():
                 count(record, entry, changes)
 
     with Client() as client:
-        client.group("ledger").consume("events", handle, share=True)
+        client.group("ledger").consume("events", handle)
 
 
 async def consume_async():
@@ -45,7 +45,7 @@ async def consume_async():
                 count(record, entry, changes)
 
     async with AsyncClient() as client:
-        await client.group("ledger").consume("events", handle, share=True)
+        await client.group("ledger").consume("events", handle)
 
 
 if KIND == "async":

@@ -347,10 +347,7 @@ export async function aStoppingConsumerWritesNoDeadLetter() {
 }
 
 export async function wrongRetryOptionsAreRefused() {
-  const consume = (options, topics = topic) => client.consume(topics, group, () => {}, { share: true, ...options });
-  for (const option of [{ deadLetter }, { maxAttempts: Infinity }, { backoffMs: [] }]) {
-    await assert.rejects(consume({ ...option, share: false }), /only with share/);
-  }
+  const consume = (options, topics = topic) => client.consume(topics, group, () => {}, options);
   for (const options of [{ maxAttempts: 3 }, { deadLetter: "" }, { deadLetter: null }, { backoffMs: 1000 }]) {
     await assert.rejects(consume(options), TypeError);
   }

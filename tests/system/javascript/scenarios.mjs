@@ -420,37 +420,6 @@ export async function aFailingHandlerIsReportedWithItsRecord() {
   assert.match(warnings[0], new RegExp(`offset 1 of partition 2 of topic ${topic}: .*not even an Error`));
 }
 
-export async function aConsumerNamesItselfInTheRequestsThatItMakesAnyway() {
-  await fill(range(2));
-  const requests = [];
-  const watched = await throughProxy((url, pass, { headers }) => {
-    requests.push(`${url.split("?")[0]} ${headers["ayder-consumer"]}`);
-    return pass();
-  });
-  await watched.consume(topic, "team:g", () => stop.abort(), { signal });
-  const [, name] = / (.*?);/.exec(requests[0]);
-  assert.deepEqual(requests, [`/broker/records ${name};group=team:g`, `/broker/commit ${name};group=team:g;last`]);
-  const { waiting } = await api("PUT", "/broker/groups/team:g/members/successor", { topics: topic });
-  assert.equal(waiting, undefined);
-}
-
-export async function twoConsumersThatDoNotShareEachWarnOnce() {
-  await create();
-  const seen = [0, 0];
-  const consuming = range(2).map((number) => client.consume(topic, "g", (record) => (seen[number] = record.json()), { signal }));
-  const isEachWarned = () => warnings.length >= 2;
-  for (let value = 1, later = 3; later > 0; value += 1) {
-    await fill([value]);
-    await until(() => seen.every((last) => last === value));
-    if (isEachWarned()) later -= 1;
-  }
-  stop.abort();
-  await Promise.all(consuming);
-  assert.equal(new Set(warnings).size, 2);
-  assert.equal(warnings.length, 2);
-  for (const warning of warnings) assert.match(warning, /as group g,.*share: true/);
-}
-
 // -- Batches -----------------------------------------------------------------------------------------------------------------
 
 export async function batchesSpanPagesAndAreCommittedOnlyAfterTheHandler() {
@@ -880,14 +849,14 @@ export async function aConsumerWarnsOnceOfANameThatMatchesNothing() {
   assert.match(warnings[0], /matches misspelt\.\*;/);
 }
 
-export async function aConsumerCanSkipErasedRecords() {
+export async function aConsumerSkipsErasedRecordsUnlessItAsksForThem() {
   await create();
   await client.publish(topic, 1, { key: "ann" });
   await fill(["", 2]);
   await api("POST", "/broker/erase", { keys: ["ann"], topics: [topic] });
-  const consuming = client.consume(topic, "g", (record) => record.json());
+  const consuming = client.consume(topic, "g", (record) => record.json(), { skipErased: false });
   await assert.rejects(consuming, { name: "SyntaxError", message: /offset 0 .* erased.*skipErased/ });
-  assert.deepEqual((await take(2, topic, { skipErased: true })).map((record) => record.text()), ["", "2"]);
+  assert.deepEqual((await take(2, topic)).map((record) => record.text()), ["", "2"]);
 }
 
 export async function aConsumerFiltersAndGetsWholeRecords() {

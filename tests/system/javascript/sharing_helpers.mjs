@@ -57,7 +57,7 @@ export class Running {
       this.owned += gained.length - lost.length;
     };
     const method = "size" in options ? "consumeBatches" : "consume";
-    this.done = via[method](topics, group, note, { share: true, onRebalance, signal: this.#stop.signal, ...options });
+    this.done = via[method](topics, group, note, { onRebalance, signal: this.#stop.signal, ...options });
   }
 
   stop() {

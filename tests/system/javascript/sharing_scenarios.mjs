@@ -100,7 +100,7 @@ export async function batchesAndFiltersWorkWithSharing() {
   const stop = new AbortController();
   let batch;
   const handle = (records) => (batch = records) && stop.abort();
-  await quick.consumeBatches(topic, group, handle, { share: true, size: 2, keyPrefix: "a", signal: stop.signal });
+  await quick.consumeBatches(topic, group, handle, { size: 2, keyPrefix: "a", signal: stop.signal });
   assert.deepEqual(batch.map((record) => record.text()).sort(), ["a1", "a2"]);
   assert.ok(batch.every((record) => record.member));
   assert.deepEqual(await unread(), []);
@@ -128,18 +128,17 @@ export async function aFailingHandlerCommitsTheEarlierRecordsAndLeaves() {
 
 export async function wrongOptionsAndTopicsAreRefused() {
   const consume = (options) => client.consume(topic, group, () => {}, options);
-  await assert.rejects(consume({ handlerTimeoutMs: 1 }), /only with share/);
-  await assert.rejects(consume({ onRebalance() {} }), /only with share/);
+  await assert.rejects(consume({ share: false }), /always share/);
   await assert.rejects(consume({ share: "false" }), TypeError);
-  await assert.rejects(consume({ share: true, onRebalance: 1 }), TypeError);
-  await assert.rejects(consume({ share: true, handlerTimeoutMs: 0 }), RangeError);
-  await assert.rejects(consume({ share: true, size: 2 }), /no option size/);
+  await assert.rejects(consume({ onRebalance: 1 }), TypeError);
+  await assert.rejects(consume({ handlerTimeoutMs: 0 }), RangeError);
+  await assert.rejects(consume({ size: 2 }), /no option size/);
   await assert.rejects(client.consumeBatches(topic, group, () => {}, { size: 0 }), RangeError);
   await assert.rejects(client.consumeBatches(topic, group, () => {}, { maxWaitMs: -1 }), RangeError);
-  await assert.rejects(consume({ share: true, start: "newest" }), { status: 400 });
-  await assert.rejects(connect({ token: "wrong" }).consume(topic, group, () => {}, { share: true }), { status: 401 });
+  await assert.rejects(consume({ start: "newest" }), { status: 400 });
+  await assert.rejects(connect({ token: "wrong" }).consume(topic, group, () => {}), { status: 401 });
   await api("POST", "/broker/topics", { name: topic, storage: "rocket" });
-  await assert.rejects(consume({ share: true }), /rocket/);
+  await assert.rejects(consume({}), /rocket/);
 }
 
 // -- Where a group starts ----------------------------------------------------------------------------------------------------
@@ -419,23 +418,17 @@ export async function aMemberContinuesFromTheGroupsOffsetsIfARestoreInvalidatesI
 export async function aMemberWaitsForAConsumerThatDoesNotShareAndSaysSoOnce() {
   await create();
   await fill(["a", "b"]);
-  const { promise: mayStop, resolve: letStop } = deferred();
-  let isHandling = false;
-  const stop = new AbortController();
-  async function handle() {
-    isHandling = true;
-    await mayStop;
-    stop.abort();
-  }
-  const unshared = client.consume(topic, group, handle, { signal: stop.signal });
-  await until(() => isHandling);
+  const commitAs = (name) => {
+    const body = { topic, group, partition: 0, offset: 0 };
+    return client.request("POST", "/broker/commit", { body, headers: { "ayder-consumer": name } });
+  };
+  await commitAs(`old;group=${group}`);
 
   let beats = 0;
   const consumer = new Running({ via: await intercepting({ heartbeat: (pass) => ++beats && pass() }) });
   await until(() => beats >= 4);
   assert.equal(consumer.owned, 0);
-  letStop();
-  await unshared;
+  await commitAs(`old;group=${group};last`);
   assert.deepEqual(await consumer.stopAfter(1), ["b"]);
   assert.equal(warnings.length, 1);
   assert.match(warnings[0], /is waiting, because .* without sharing/);
@@ -449,12 +442,23 @@ export async function aMemberWaitsWhileItsTokenHasTooManyMembers() {
   assert.deepEqual(await new Running({ via: await intercepting({ heartbeat }) }).stopAfter(1), ["a"]);
 }
 
-export async function aPageThatIgnoresTheAssignmentIsDropped() {
+export async function aTransactionForAnotherGroupThrows() {
   await create();
   await fill(["a"]);
-  const messages = [{ topic, partition: 0, offset: 0, timestamp_ms: 0, value_b64: btoa("another member's") }];
-  let reads = 0;
-  const read = async (pass) => (++reads === 2 ? changed(await pass(), { assigned: undefined, messages }) : pass());
-  assert.deepEqual(await new Running({ via: await intercepting({ read }) }).stopAfter(1), ["a"]);
-  assert.ok(wasWarned("before 0.13.0"));
+  const consumer = new Running({ handle: (record) => commitInTransaction(record, client, { group: "mistyped" }) });
+  await assert.rejects(consumer.done, /mistyped cannot commit it/);
+}
+
+export async function aLeaderOfThePreviousReleaseGetsTheCommitOfASlowHandlerWithoutItsMember() {
+  await create();
+  await fill(["slow", "next"]);
+  let hasLeft = false;
+  const heartbeat = async (pass) => changed(await pass(), { has_peers: undefined });
+  const commit = (pass, body) => (hasLeft && [body].flat()[0].member ? { status: 200, body: "{}" } : pass());
+  async function handle(record) {
+    hasLeft = record.text() === "slow";
+    if (hasLeft) await until(async () => (await members()).length === 0);
+  }
+  const consumer = new Running({ via: await intercepting({ heartbeat, commit }), handle, handlerTimeoutMs: 1 });
+  assert.deepEqual(await consumer.stopAfter(2), ["slow", "next"]);
 }

@@ -5,7 +5,7 @@ import { randomUUID } from "node:crypto";
 
 import { AyderError } from "./errors.js";
 import { deleteKey } from "./kv.js";
-import { HELD_ASSIGNMENTS } from "./member.js";
+import { HELD_ASSIGNMENTS, requireOwnGroups } from "./member.js";
 import { segment } from "./names.js";
 import { hasAny, rejectUnknown, requireGroupAndHandler, requireInteger } from "./options.js";
 import { classify } from "./raw_requests.js";
@@ -40,6 +40,7 @@ export class Client {
     const { query = {}, body = "", headers = {}, idempotencyKey, signal, timeoutMs, ...rest } = options;
     if (!path.startsWith("/")) throw new TypeError("the path must start with a slash");
     const { isWrite, isAdministrative, isUrgent, isLongPoll, acknowledged, operations } = classify(method, path, body);
+    requireOwnGroups(operations);
     const isSafeToRepeat = !isWrite || idempotencyKey !== undefined;
     const { waitMs = Number(query.wait_ms ?? 0), repeatable = isSafeToRepeat, ...unknown } = rest;
     rejectUnknown(unknown);

@@ -20,6 +20,16 @@ const NOTHING_HELD = { text: NO_ASSIGNMENT, memberId: "", hasOtherReaders: false
 /** By `memberId`, the assignments that the members in this process hold. A handler may use any client for its transactions. */
 export const HELD_ASSIGNMENTS = new Map();
 
+/** Throw if a transaction commits a member's record for another group, which would refuse it at every attempt. */
+export function requireOwnGroups(operations) {
+  for (const commit of operations.map((operation) => operation?.commit)) {
+    const held = HELD_ASSIGNMENTS.get(commit?.member);
+    if (held && held.group !== commit.group) {
+      throw new TypeError(`this record was read by the group ${held.group}, so ${commit.group} cannot commit it`);
+    }
+  }
+}
+
 /**
  * One membership of a group: a name, a lease, and the assignment that is *held*. Each heartbeat's response *offers* one.
  *
@@ -31,11 +41,12 @@ export const HELD_ASSIGNMENTS = new Map();
  * After `release`, it holds nothing, and the leader offers the partitions again under a new `memberId`.
  */
 export class Member {
-  /** Whether another member could take any of its partitions. */
+  /** Whether another member may be able to take any of its partitions. */
   hasPeers = false;
   #path;
   #headers;
   #onWait;
+  #isLeaderOld = false;
   #held = NOTHING_HELD;
   /** Whether no heartbeat that reports a release has been answered yet. */
   #isReleasing = false;
@@ -62,6 +73,11 @@ export class Member {
 
   get hasEnded() {
     return performance.now() >= this.#expiresAt;
+  }
+
+  /** Whether the lease has ended under a leader of release 0.14.0, which then ignores the commits that name this member. */
+  get isForgotten() {
+    return this.#isLeaderOld && this.hasEnded;
   }
 
   get isOverdue() {
@@ -160,7 +176,8 @@ export class Member {
 
   #renew(offer, sentAt) {
     this.#sequence = offer.sequence;
-    this.hasPeers = offer.hasPeers;
+    this.#isLeaderOld = offer.hasPeers === undefined;
+    this.hasPeers = offer.hasPeers ?? true;
     this.#answeredAt = performance.now();
     this.#expiresAt = sentAt + offer.leaseMs;
     clearTimeout(this.#expiryTimer);
@@ -172,7 +189,7 @@ export class Member {
     const { memberId } = assignment;
     if (memberId !== this.#held.memberId) {
       HELD_ASSIGNMENTS.delete(this.#held.memberId);
-      if (memberId) HELD_ASSIGNMENTS.set(memberId, { unsettledCommits: 0 });
+      if (memberId) HELD_ASSIGNMENTS.set(memberId, { group: this.options.group, unsettledCommits: 0 });
     }
     this.#held = assignment;
   }
@@ -205,7 +222,7 @@ function filterDigest(filter) {
   return hasAny(filter) ? createHash("sha256").update(stringify(filter)).digest("hex") : "none";
 }
 
-function offerOf({ assignment, member, partitions, sequence, lease_ms, next_ms, has_peers = false, waiting }) {
+function offerOf({ assignment, member, partitions, sequence, lease_ms, next_ms, has_peers, waiting }) {
   return {
     text: assignment,
     memberId: member,

@@ -12,12 +12,8 @@ export function noteDeletedTopic(error, operations) {
   if (topic && operations.some((operation) => operation?.commit?.topic === topic)) DELETED_TOPICS.set(error, topic);
 }
 
-/** A member's read must start again: the cluster was restored, or the leader's release ignores assignments. */
+/** A member's read must start again: the cluster was restored. */
 export class AssignmentRefused extends Error {}
-
-export function requireAssigned(page) {
-  if (!page.assigned) throw new AssignmentRefused("the leader runs a release before 0.13.0, and cannot share partitions");
-}
 
 /** Return whether a node has refused to treat the consumer as the owner of the partitions of its assignment. */
 export function isRejection(error, { partitions }) {

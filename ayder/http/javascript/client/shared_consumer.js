@@ -4,7 +4,7 @@ import { partitionName } from "./consumer.js";
 import { MEMBER_RETRY_MS, Member, NO_ASSIGNMENT } from "./member.js";
 import { segment } from "./names.js";
 import { checkedPage } from "./records.js";
-import { isRejection, requireAssigned } from "./rejections.js";
+import { isRejection } from "./rejections.js";
 import { RetryingTurn } from "./retrying_turn.js";
 import { Turn } from "./turn.js";
 import { MAX_TIMER_MS, pause } from "./waiting.js";
@@ -87,7 +87,6 @@ export class SharedConsumer {
     const { topics, group, filter, start } = this.options;
     const query = { topics, group, ...filter, default_from: start, assignment: NO_ASSIGNMENT };
     const page = await this.policy.sendNow("GET", "/broker/records", { query, isWrite: false, signal, result: checkedPage });
-    requireAssigned(page);
     warnOfUnmatched(this.policy, page);
     const call = { body: { topics, default_from: start }, isWrite: false, signal };
     await this.policy.sendNow("POST", `/broker/groups/${segment(group)}/start`, call);

@@ -3,11 +3,15 @@
 import { Consumer } from "./consumer.js";
 import { LAST_REQUEST } from "./limits.js";
 import { MEMBER_RETRY_MS } from "./member.js";
-import { AssignmentRefused, isRejection, requireAssigned } from "./rejections.js";
+import { AssignmentRefused, isRejection } from "./rejections.js";
 import { pause } from "./waiting.js";
 
 /** The error codes that show that workers have taken over the topic, or that the cluster was restored. */
 const OUTDATED_COMMITS = ["queue_busy", "offset_out_of_range"];
+
+function withoutMember(commits) {
+  return Array.isArray(commits) ? commits.map(withoutMember) : { ...commits, member: undefined };
+}
 
 /** Reads the partitions of one assignment, until the assignment's signal is aborted. */
 export class Turn extends Consumer {
@@ -34,9 +38,7 @@ export class Turn extends Consumer {
 
   async fetchPage(call) {
     try {
-      const page = await super.fetchPage({ ...call, query: { ...call.query, assignment: this.assignment.text } });
-      requireAssigned(page);
-      return page;
+      return await super.fetchPage({ ...call, query: { ...call.query, assignment: this.assignment.text } });
     } catch (error) {
       // A restore invalidates the cursor. Any other cause recurs in the next read, which has none.
       const mayBeRestored = [400, 409].includes(error.status) && "last-event-id" in call.headers;
@@ -46,8 +48,9 @@ export class Turn extends Consumer {
 
   /** A new leader's `member_unknown` is retried like any 503, because the heartbeats that it asks for go on meanwhile. */
   async sendCommit(call) {
+    const body = this.member.isForgotten ? withoutMember(call.body) : call.body;
     try {
-      await super.sendCommit({ ...call, finalCode: this.member.hasEnded ? "member_unknown" : undefined });
+      await super.sendCommit({ ...call, body, finalCode: this.member.hasEnded ? "member_unknown" : undefined });
     } catch (error) {
       if (!OUTDATED_COMMITS.includes(error.code)) throw error;
       this.policy.warn(`some records may be read again: ${error.message}`);

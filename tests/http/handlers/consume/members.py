@@ -10,8 +10,9 @@ from tests.support.in_process import running
 class Member:
     """Adopts an offer only when it is told to."""
 
-    def __init__(self, client, name, topics="t"):
+    def __init__(self, client, name, topics="t", record_filter=""):
         self.client = client
+        self.headers = {b"ayder-filter": record_filter.encode()} if record_filter else {}
         self.path = f"/broker/groups/g/members/{name}"
         self.topics = topics
         self.last = {"sequence": ""}
@@ -22,7 +23,7 @@ class Member:
         return {"topics": self.topics, "sequence": self.last["sequence"], "holds": self.held["assignment"]}
 
     async def beat(self):
-        self.last = (await self.client.call("PUT", self.path, self.body, ok=200)).json()
+        self.last = (await self.client.call("PUT", self.path, self.body, headers=self.headers, ok=200)).json()
         return self.last["partitions"]
 
     async def settle(self):
@@ -32,7 +33,7 @@ class Member:
         return await self.beat()
 
     async def error(self):
-        reply = await self.client.call("PUT", self.path, self.body)
+        reply = await self.client.call("PUT", self.path, self.body, headers=self.headers)
         return reply.status, reply.json().get("error")
 
     async def leave(self):

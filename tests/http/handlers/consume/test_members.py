@@ -1,6 +1,7 @@
 """The protocol for sharing partitions, request by request. ``tests/client/sharing`` has the simulation of whole consumers."""
 
 from contextlib import asynccontextmanager
+from unittest.mock import ANY
 
 import pytest
 import trio
@@ -296,13 +297,14 @@ async def test_the_header_fails_no_request_and_needs_the_consume_scope():
 
 
 # -- tokens and limits ------------------------------------------------------------------------------------------------
-async def test_a_member_belongs_to_its_token():
+async def test_a_member_belongs_to_its_token_but_another_may_commit_for_it():
     async with one_member(scoped_tokens(other="*")) as (client, ann):
         other = client.holding("other")
         await other.call("PUT", ann.path, ann.body, ok=403)
         await other.call("DELETE", ann.path, ok=403)
-        await other.post("/broker/commit", ann.commit_of(0), ok=403)
-        await other.post("/broker/transaction", ann.transaction(0), ok=403)
+        await other.post("/broker/commit", ann.commit_of(1))
+        await other.post("/broker/transaction", ann.transaction(0))
+        assert await committed(client) == [0, 0]
         assert await ann.beat() == {"t": [0, 1]}
 
 
@@ -322,11 +324,11 @@ async def test_a_description_lists_members_only_for_the_topics_that_the_token_ca
         await Member(client, "ann", "t,u").settle()
         await Member(client, "bob", "v").settle()
         assert (await client.get("/broker/groups/g"))["members"] == [
-            {"member": "ann", "partitions": {"t": [0, 1], "u": [0, 1]}},
-            {"member": "bob", "partitions": {"v": [0, 1]}},
+            {"member": "ann", "partitions": {"t": [0, 1], "u": [0, 1]}, "silent_ms": ANY},
+            {"member": "bob", "partitions": {"v": [0, 1]}, "silent_ms": ANY},
         ]
         assert (await client.holding("team").get("/broker/groups/g"))["members"] == [
-            {"member": "ann", "partitions": {"t": [0, 1]}}
+            {"member": "ann", "partitions": {"t": [0, 1]}, "silent_ms": ANY}
         ]
         await trio.sleep(LEASE_S + 1)
         assert (await client.get("/broker/groups/g"))["members"] == []

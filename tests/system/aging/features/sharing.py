@@ -42,6 +42,8 @@ class Sharing(Feature):
         self.consumers = []
         self.former_claims = []
         """The ``member`` value and a partition of assignments that have ended."""
+        self.lapsed_claims = []
+        """Those of members that have lost their lease, and so may commit until the partition is reset."""
         self.boot_id = self.app.clocks.boot_id
         self.app.groups.add(GROUP)
         await self.api("POST", "/broker/topics", {"name": TOPIC, "partitions": len(self.ends)})
@@ -61,19 +63,24 @@ class Sharing(Feature):
         """The restored cluster knows no leases, and need not accept the assignments of another."""
         for consumer in self.running():
             self.forget(consumer)
+        self.lapsed_claims.clear()
 
     def running(self):
         """Return the consumers that still have a lease. A reboot ends the others too."""
         clocks = self.app.clocks
         for consumer in list(self.consumers):
             if clocks.boot_id != self.boot_id or clocks.boot_ms >= consumer.lease_end_ms:
-                self.forget(consumer)
+                self.lapse(consumer)
         self.boot_id = clocks.boot_id
         return list(self.consumers)
 
     def forget(self, consumer):
         self.consumers.remove(consumer)
         self.end_claims(consumer)
+
+    def lapse(self, consumer):
+        self.consumers.remove(consumer)
+        self.lapsed_claims = [*self.lapsed_claims[-20:], *[(consumer.member, each) for each in sorted(consumer.partitions)]]
 
     def end_claims(self, consumer):
         claims = [(consumer.member, partition) for partition in sorted(consumer.partitions)]
@@ -185,7 +192,7 @@ class Sharing(Feature):
         """Its partitions must stay unread until its lease has ended, and its uncommitted records must then come again."""
         if self.running():
             consumer = self.random.choice(self.consumers)
-            self.forget(consumer)
+            self.lapse(consumer)
             for other in self.consumers:
                 await self.follow_offers(other)
                 assert not other.partitions & consumer.partitions
@@ -218,6 +225,8 @@ class Sharing(Feature):
         for consumer in self.running():
             consumer.may_undo_reset &= bool(consumer.void)
             consumer.void |= consumer.partitions & partitions
+        self.former_claims += [claim for claim in self.lapsed_claims if claim[1] in partitions]
+        self.lapsed_claims = [claim for claim in self.lapsed_claims if claim[1] not in partitions]
 
     async def add_partition(self):
         if len(self.ends) < MAX_PARTITIONS:
