@@ -6,7 +6,7 @@ the node through ``context.py``, and ``fan_out/`` serves their event streams. ``
 Read ``app.py`` first.
 
 ``javascript/`` has the clients that a node serves: ``subscribe.js`` for event streams, mainly in browsers, and ``ayder.js`` for
-Node.js. The repository's ``package.json`` publishes the latter.
+Node.js, whose modules are in ``javascript/client/``. The repository's ``package.json`` publishes the latter.
 
 A request's *head* is its request line and headers, and its *principal* is the authenticated client.
 """
