@@ -1,27 +1,21 @@
-"""Reading one key of a topic without a request for each partition.
+"""Reading one key of a topic in the order of storing, without a request for each partition.
 
-A key is usually in one partition, but the client cannot know which. ``KeyReader`` therefore begins with one page of the whole
-topic. If that page has all the key's records, it puts them in the order in which ``Reader`` would return them. Otherwise it
-discards the page, and a ``Reader`` reads only the partitions that may have the key.
+A key is usually in one partition, but it moves when partitions are added. Only the node knows when each record was stored, so
+``KeyReader`` lets it merge the partitions, and follows the cursor of the whole topic from page to page.
 
-A following read continues from the page's cursor. With ``own_partition`` it always does, so that it follows its key when
-partitions are added.
+Such a read cannot start at an offset in each partition. It then starts earlier, and leaves out the records before those offsets.
 """
 
 from __future__ import annotations
 
-import heapq
 import logging
 from collections.abc import Mapping, Sequence
 from dataclasses import replace
 from datetime import datetime, timedelta
-from itertools import groupby
-from json import loads
-from operator import attrgetter
 from typing import TypeAlias
 from urllib.parse import quote
 
-from ayder.client.errors import NotFound
+from ayder.client.errors import Invalid, NotFound
 from ayder.client.filters import Filter
 from ayder.client.reading import MAX_BUFFERED_BYTES, SKIPPED, Options, Reader, from_parameter, is_several
 from ayder.client.records import Record, records_of
@@ -31,6 +25,9 @@ from ayder.client.requests.retry_policy import Call, RetryPolicy, json_of
 
 Time: TypeAlias = datetime | timedelta | int | str
 """A bound on timestamps: a ``datetime``, a ``timedelta`` before now, milliseconds since the Unix epoch, or RFC 3339 text."""
+
+_MAX_LAST = 1000
+"""A longer tail is searched from the key's oldest record, because a node limits ``from=last:N``."""
 
 logger = logging.getLogger("ayder.client")
 
@@ -71,9 +68,13 @@ class KeyReader(Follower):
         self._path = f"/broker/topics/{quote(topic, safe='')}"
         self._filter = key_filter
         self._options = options
+        self._left = options.limit
+        self._cursor = ""
+        self._first_offsets: Mapping[int, int] = {}
+        """For each partition, the offset before which records are left out."""
         self._rest: Reader[Record] | None = None
-        """The reader of whatever the first page did not return."""
-        self._is_finished = options.limit == 0
+        """The reader of single partitions that has taken over, if any."""
+        self._is_finished = False
 
     def wake_at(self, time: float) -> None:
         """Make ``next_page`` stop waiting for new records at this time."""
@@ -83,8 +84,10 @@ class KeyReader(Follower):
         if self._rest is not None:
             self._rest.wake_at(self._following.wake_at)
             return (yield from self._rest.next_page())
-        if self._is_finished:
+        if self._is_finished or self._left == 0:
             return None
+        if self._cursor:
+            return (yield from self._later_page())
 
         try:
             return (yield from self._first_page())
@@ -99,64 +102,80 @@ class KeyReader(Follower):
     def _first_page(self) -> Plan[list[Record]]:
         start = self._options.start or "earliest"
         if self._filter.has_own_partition:
-            return (yield from self._from({"offset" if start.isdecimal() else "from": start}))
+            return (yield from self._page({"offset" if start.isdecimal() else "from": start}))
         if start.isdecimal():
             return (yield from self._from_offset(int(start)))
-        if start.startswith("tail:"):  # it counts the records of all keys and partitions together, unlike the node
-            return self._read_partitions(None)
-        return (yield from self._from({"from": start}))
+        if start.startswith("tail:") and start.removeprefix("tail:").isdecimal():
+            return (yield from self._from_tail(int(start.removeprefix("tail:"))))
+        return (yield from self._page({"from": start}))
 
-    def _from(self, where: Mapping[str, object], first_offset: int = 0) -> Plan[list[Record]]:
-        """Begin at a position that the node understands, and leave out the records before ``first_offset``."""
-        limit = self._options.filtered_page_limit(self._options.limit)
-        reply = yield from self._request({**where, "limit": limit, **self._filter.parameters})
-        self._filter.require_bounds_applied("ayder-bounded" in reply.headers)
-        records = records_of(self._topic, reply.body, Record, self._filter.matches_key)
-
-        needs_cursor = self.follows and self._filter.has_own_partition
-        if reply.headers["ayder-truncated"] == "false" or needs_cursor:
-            return self._accept([record for record in records if record.offset >= first_offset], reply)
-        unread = reply.headers.get("ayder-unread-partitions")  # the node leaves out a long list
-        if self.follows or unread is None:
-            return self._read_partitions(None)
-        return self._read_partitions(sorted({*loads(unread), *[record.partition for record in records]}))
+    def _later_page(self) -> Plan[list[Record]]:
+        wait_s = self._following.wait_s()
+        try:
+            return (yield from self._page({"wait_ms": round(wait_s * 1000) or None}, wait_s))
+        except Invalid as error:
+            if "topic_id" not in error.details:
+                raise
+            text = f"topic {self._topic!r} was deleted and recreated while it was being read, or restored. Start a new read"
+            raise NotFound(text, code="topic_made_anew", details={"topic": self._topic}) from error
 
     def _from_offset(self, offset: int) -> Plan[list[Record]]:
-        """Begin at the same offset in each partition, which a page of the whole topic cannot."""
+        """Begin at the same offset in each partition."""
+        partitions = yield from self._partitions()
+        if any(offset < partition["log_start_offset"] for partition in partitions):
+            return self._read_partitions(None)  # which raises the node's error
+        if offset and not self.follows:  # a key in one partition needs no merge, and so no search of its earlier records
+            reply = yield from self._request({"from": "last:1"})
+            numbers = {record.partition for record in self._records(reply)}
+            if len(numbers) == 1 and reply.headers["ayder-truncated"] == "false":
+                return self._read_partitions(list(numbers))
+        self._first_offsets = {partition["partition"]: offset for partition in partitions}
+        return (yield from self._page({"from": "earliest"}))
+
+    def _from_tail(self, count: int) -> Plan[list[Record]]:
+        """Begin at the last ``count`` records of all keys and partitions together. The node would count in each partition."""
+        offsets = {partition["partition"]: partition["high_watermark"] for partition in (yield from self._partitions())}
+        tail = Reader(self._policy, self._topic, Record, Options(f"tail:{count}", False, count, None))
+        while (records := (yield from tail.next_page())) is not None:
+            for record in records:
+                offsets[record.partition] = min(record.offset, offsets.get(record.partition, 0))
+        self._first_offsets = offsets
+        return (yield from self._page({"from": f"last:{max(1, count)}" if count <= _MAX_LAST else "earliest"}))
+
+    def _partitions(self) -> Plan[Sequence[Mapping[str, int]]]:
         info = yield from self._following.execute(Call("GET", self._path, json_of, changes=False))
-        was_deleted = any(offset < partition["log_start_offset"] for partition in info["partitions"])
-        is_ahead = any(offset > partition["high_watermark"] for partition in info["partitions"])
-        if was_deleted or (is_ahead and self.follows):  # ``Reader`` raises, or waits for that offset
-            return self._read_partitions(None)
-        return (yield from self._from({"from": "earliest"}, offset))
+        return list(info["partitions"])
 
-    def _request(self, parameters: Mapping[str, object]) -> Plan[Reply]:
-        query = {**parameters, "max_bytes": MAX_BUFFERED_BYTES}
-        headers = {"accept": "application/octet-stream"}
-        request = Call("GET", f"{self._path}/records", lambda reply: reply, query, headers=headers, changes=False)
-        return self._following.execute(request)
-
-    def _accept(self, records: list[Record], reply: Reply) -> list[Record]:
-        """Return the first page's records for the caller. A following read continues after that page."""
+    def _page(self, where: Mapping[str, object], wait_s: float = 0.0) -> Plan[list[Record]]:
+        wanted = None if any(self._first_offsets.values()) else self._left
+        reply = yield from self._request({**where, "limit": self._options.filtered_page_limit(wanted)}, wait_s)
         if skipped := reply.headers.get("ayder-skipped"):
             logger.warning("%s: skipped %s of topic %s", SKIPPED, skipped, self._topic)
-        records, left = self._options.select(_by_timestamp(records), self._options.limit)
-        if self.follows:
-            self._rest = Reader(self._policy, self._topic, Record, replace(self._options, limit=left))
-            self._rest.follow_from(reply.headers["ayder-next-cursor"])
-        else:
-            self._is_finished = True
+        found = [record for record in self._records(reply) if record.offset >= self._first_offsets.get(record.partition, 0)]
+        has_waited = bool(self._cursor)
+        self._cursor = reply.headers["ayder-next-cursor"]
+        if found:
+            self._following.received()
+        is_at_end = reply.headers["ayder-truncated"] == "false"
+        self._is_finished = is_at_end and self._following.is_over and (has_waited or not self.follows)
+        records, self._left = self._options.select(found, self._left)
         return records
+
+    def _request(self, parameters: Mapping[str, object], wait_s: float = 0.0) -> Plan[Reply]:
+        query = {**parameters, **self._filter.parameters, "max_bytes": MAX_BUFFERED_BYTES}
+        headers = {"accept": "application/octet-stream"}
+        if self._cursor:  # in a header, because it can be too long for a URL
+            headers["last-event-id"] = self._cursor
+        path = f"{self._path}/records"
+        request = Call("GET", path, lambda reply: reply, query, headers=headers, changes=False, wait_s=wait_s)
+        return self._following.execute(request)
+
+    def _records(self, reply: Reply) -> list[Record]:
+        self._filter.require_bounds_applied("ayder-bounded" in reply.headers)
+        return records_of(self._topic, reply.body, Record, self._filter.matches_key)
 
     def _read_partitions(self, numbers: Sequence[int] | None) -> list[Record]:
         """Let a ``Reader`` start again in these partitions, or in all. Return an empty page."""
         options = replace(self._options, partitions=numbers, record_filter=self._filter.for_named_partitions())
         self._rest = Reader(self._policy, self._topic, Record, options)
         return []
-
-
-def _by_timestamp(records: list[Record]) -> list[Record]:
-    """Merge the partitions by timestamp, as ``Reader`` does. Each stays in order, whatever its timestamps."""
-    in_partitions = sorted(records, key=attrgetter("partition"))
-    partitions = [list(group) for _, group in groupby(in_partitions, attrgetter("partition"))]
-    return list(heapq.merge(*partitions, key=attrgetter("timestamp_ms")))

@@ -1,26 +1,30 @@
-"""Tracks the records that a consumer's handler has given to producers, so that its input is not committed before they are stored.
+"""Tracks the records that a handler has given to producers, so that its input is not finished before they are stored.
 
-A producer finds the consumer through a context variable, so it may belong to any client. Tasks that the handler starts inherit
-the variable, as do ``asyncio.to_thread`` and its equivalents. A plain thread does not.
+A producer finds the tracker through a context variable, so it may belong to any client. Tasks that the handler starts inherit
+the variable, as do ``asyncio.to_thread`` and its equivalents. A plain thread does not. There are three kinds of tracker:
+
+* ``Sends`` covers a thread or task outside any handler, for a loop that commits by hand.
+* ``BufferedSends`` covers a consumer, which commits while its handler goes on. A producer that fails stays *failed* there until
+  the program has seen its error and the handler has not raised it.
+* ``JobSends`` covers one job, which *owns* the records. If a node rejects one of them, the producer drops that job's unsent
+  records and goes on, and only that job fails.
 
 An async producer stores nothing while its event loop is stopped, as it is between the calls of a blocking handler that runs it.
-Such a producer is not waited for.
-
-A producer that fails stays *failed* here until the program has seen its error and the handler has not raised it.
-
-A worker has a ``BufferedSends`` for each job, which *owns* the records that the running handler sends. If a node rejects one of
-those, the producer drops the job's unsent records and goes on, and only that job fails.
+Such a producer is not waited for. Waits poll, because the producer's events may belong to another thread or event loop.
 """
 
 from __future__ import annotations
 
+from collections.abc import Iterator
 from contextvars import ContextVar
 from dataclasses import dataclass, field
 from typing import Any, Protocol
 
-from ayder.client.requests.plans import Pause, Plan
+from ayder.client.requests.plans import Backend, Pause, Plan
 
-_POLL_S = 0.001
+_FIRST_PAUSE_S = 0.0005
+_MAX_PAUSE_S = 0.02
+_PAUSE_GROWTH = 1.2
 
 
 class Entry(Protocol):
@@ -33,16 +37,33 @@ class Buffer(Protocol):
     """The unsent records of a producer."""
 
     failure: Exception | None
+    loop_thread: int
+    """With an async client, the thread of the event loop."""
 
     @property
     def is_suspended(self) -> bool:
-        """Whether its event loop is stopped."""
+        """Whether nothing in this process can send its records now."""
 
     @property
     def is_failure_seen(self) -> bool: ...
 
     def hurry(self) -> None:
         """Send the queued records without lingering."""
+
+
+class Output(Protocol):
+    """The records that must be stored before a job is acknowledged. They may be in another process."""
+
+    @property
+    def is_pending(self) -> bool:
+        """Whether any is still on its way."""
+
+    @property
+    def failure(self) -> Exception | None:
+        """Once none is pending, why one is not stored, unless the handler has had that error."""
+
+    def hurry(self) -> None:
+        """Have them sent without lingering."""
 
 
 @dataclass(slots=True)
@@ -54,53 +75,78 @@ class Rejection:
     is_seen: bool = False
 
 
-class BufferedSends:
+class Sends:
     """Any thread may call ``add``. Each method changes a collection in single atomic steps, so there is no lock."""
 
-    def __init__(self, *, owns_records: bool = False) -> None:
-        self.owns_records = owns_records
-        """Whether a job's handler is running. A task that outlives it has no job that could fail."""
-        self.rejections: dict[Buffer, Rejection] = {}
+    def __init__(self) -> None:
+        self._newest: dict[Buffer, Entry] = {}
+        """The newest record in each buffer. A buffer stores its records in order."""
+
+    def add(self, buffer: Buffer, entry: Entry) -> None:
+        if buffer not in self._newest:
+            self._forget_finished()
+        self._newest[buffer] = entry
+
+    @property
+    def is_pending(self) -> bool:
+        return any(_is_on_its_way(buffer, entry) for buffer, entry in self._newest.copy().items())
+
+    @property
+    def failure(self) -> Exception | None:
+        for buffer, entry in self._newest.copy().items():
+            if not entry.is_done and buffer.failure is not None and not self._has_seen_failure(buffer):
+                return buffer.failure
+        return None
+
+    def hurry(self) -> None:
+        for buffer, entry in self._newest.copy().items():
+            if _is_on_its_way(buffer, entry):
+                buffer.hurry()
+
+    def flush(self, backend: Backend) -> Plan[None]:
+        """Wait until the records that were added so far are stored, and then raise any ``failure``."""
+        newest = self._newest.copy()
+        self.hurry()
+        pauses = growing_pauses()
+        for buffer, entry in newest.items():
+            while _is_on_its_way(buffer, entry) and not _blocks_its_loop(backend, buffer):
+                yield next(pauses)
+        if (failure := self.failure) is not None:
+            raise failure.with_traceback(None)
+
+    def _has_seen_failure(self, buffer: Buffer) -> bool:
+        return buffer.is_failure_seen
+
+    def _forget_finished(self) -> None:
+        """Keep a program that creates many producers from accumulating their buffers."""
+        for buffer, entry in self._newest.copy().items():
+            if entry.is_done or self._has_seen_failure(buffer):
+                removed = self._newest.pop(buffer, entry)
+                if removed is not entry:  # another thread has just added it
+                    self._newest.setdefault(buffer, removed)
+
+
+class BufferedSends(Sends):
+    """The sends of a consumer's handler."""
+
+    def __init__(self) -> None:
+        super().__init__()
         self.failed: set[Buffer] = set()
         self._added: dict[Buffer, Entry] = {}
         """The newest record in each buffer, since the last call of ``begin_flush``."""
         self._awaited: dict[Buffer, Entry] = {}
-        self._moves = 0
-        """Rises when ``begin_flush`` starts and ends. While it is odd, a record may be in neither of those."""
 
     def add(self, buffer: Buffer, entry: Entry) -> None:
+        super().add(buffer, entry)
         self._added[buffer] = entry
 
     def begin_flush(self) -> None:
         """Have the records that were added so far sent at once. ``is_flushing`` ignores later ones."""
-        self._moves += 1
-        try:
-            while self._added:
-                buffer, entry = self._added.popitem()
-                if not entry.is_done:
-                    self._awaited[buffer] = entry
-                    buffer.hurry()
-        finally:
-            self._moves += 1
-
-    def flush(self) -> Plan[None]:
-        """Wait until the records that were added so far are stored. Raises a failure that the program has not seen."""
-        while True:
-            moves = self._moves
-            newest = self._awaited.copy() | self._added.copy()
-            if moves % 2 == 0 and moves == self._moves:
-                break
-            yield Pause(_POLL_S)
-        for buffer, entry in newest.items():
-            buffer.hurry()
-            while not (entry.is_done or buffer.failure or buffer.is_suspended):
-                yield Pause(_POLL_S)
-        for buffer in [*self.failed.copy(), *[buffer for buffer, entry in newest.items() if not entry.is_done]]:
-            if buffer.failure is not None and not buffer.is_failure_seen:
-                raise buffer.failure
-        for rejection in self.rejections.copy().values():
-            if not rejection.is_seen:
-                raise rejection.error
+        while self._added:
+            buffer, entry = self._added.popitem()
+            if not entry.is_done:
+                self._awaited[buffer] = entry
+                buffer.hurry()
 
     def is_flushing(self) -> bool:
         """Return whether any of those records is still on its way. Producers that could not store theirs join ``failed``."""
@@ -121,10 +167,89 @@ class BufferedSends:
         return {buffer for buffer in self.failed.copy() if buffer.is_failure_seen}
 
 
-current_sends = ContextVar[BufferedSends | None]("ayder.current_sends", default=None)
+class JobSends(Sends):
+    """The sends of one job. They also count for ``outer``, because a program may be in the blocks of several jobs."""
+
+    def __init__(self, outer: Sends | None = None) -> None:
+        super().__init__()
+        self.outer = outer
+        self.is_open = True
+        """Whether the handler is running. A task that outlives it has no job that could fail."""
+        self.rejections: dict[Buffer, Rejection] = {}
+        self.seen_failures: set[Buffer] = set()
+        """The failed producers whose error this job's own handler has had. That another job has had it excuses nothing."""
+
+    def add(self, buffer: Buffer, entry: Entry) -> None:
+        if self.is_open:
+            super().add(buffer, entry)
+        if self.outer is not None:
+            self.outer.add(buffer, entry)
+
+    def close(self, backend: Backend) -> None:
+        """Note the end of a job's ``with`` block, whose caller is about to wait with ``backend``."""
+        self.is_open = False
+        for buffer in self._newest.copy():
+            if buffer.failure is None and _blocks_its_loop(backend, buffer):
+                self._newest.pop(buffer, None)
+
+    def reject(self, buffer: Buffer, rejection: Rejection) -> None:
+        self.rejections.setdefault(buffer, rejection)
+        if isinstance(self.outer, JobSends):
+            self.outer.reject(buffer, rejection)
+
+    @property
+    def is_pending(self) -> bool:
+        return bool(self._newest) and super().is_pending  # most jobs use no producer
+
+    @property
+    def failure(self) -> Exception | None:
+        for rejection in self.rejections.copy().values():
+            if not rejection.is_seen:
+                return rejection.error
+        return super().failure
+
+    def _has_seen_failure(self, buffer: Buffer) -> bool:
+        return buffer in self.seen_failures
 
 
-def flush_current_sends() -> Plan[None]:
-    """In a handler, wait for the records that it has given to producers."""
-    if (sends := current_sends.get()) is not None:
-        yield from sends.flush()
+current_sends = ContextVar[Sends | None]("ayder.current_sends", default=None)
+
+
+def open_sends() -> Sends | None:
+    """Return the caller's innermost tracker, other than those of jobs that have ended."""
+    sends = current_sends.get()
+    while isinstance(sends, JobSends) and not sends.is_open:
+        sends = sends.outer
+    return sends
+
+
+def track_sends() -> Sends:
+    """Like ``open_sends``, but give the calling thread or task a tracker if it has none."""
+    sends = open_sends()
+    if sends is None:
+        sends = Sends()
+        current_sends.set(sends)
+    return sends
+
+
+def flush_current_sends(backend: Backend) -> Plan[None]:
+    """Wait for the records that the caller has given to producers."""
+    if (sends := open_sends()) is not None:
+        yield from sends.flush(backend)
+
+
+def growing_pauses() -> Iterator[Pause]:
+    """Yield the pauses of one wait. They grow, so that a short wait ends promptly and a long one is cheap."""
+    seconds = _FIRST_PAUSE_S
+    while True:
+        yield Pause(seconds)
+        seconds = min(seconds * _PAUSE_GROWTH, _MAX_PAUSE_S)
+
+
+def _blocks_its_loop(backend: Backend, buffer: Buffer) -> bool:
+    """Return whether waiting would stop the event loop in which an async producer sends."""
+    return not backend.is_async and buffer.loop_thread == backend.thread_id()
+
+
+def _is_on_its_way(buffer: Buffer, entry: Entry) -> bool:
+    return not (entry.is_done or buffer.failure is not None or buffer.is_suspended)

@@ -1,35 +1,41 @@
-"""The buffer in which a ``Worker`` batches the acknowledgements of its finished jobs."""
+"""The buffer in which a ``Worker`` batches the acknowledgements of its finished jobs.
+
+An acknowledgement also waits here for its job's output (``requests/buffered_sends.py``), so that the records of several jobs
+share a request too. If that output fails, the job is nacked in its turn.
+"""
 
 from __future__ import annotations
 
 import logging
 import math
 from collections.abc import Callable, Mapping, Sequence
-from typing import Any, Protocol, TypeAlias
+from itertools import takewhile
+from typing import Any, Protocol
 
 from ayder.client.errors import AyderError, Conflict, Refused
 from ayder.client.records import as_bytes
+from ayder.client.requests.buffered_sends import Output, growing_pauses
 from ayder.client.requests.plans import Event, Plan, Reply, Wait
 from ayder.client.requests.retry_policy import RATE_LIMITED, Call, json_of
 from ayder.client.requests.session import Session
+from ayder.client.workers.lease_requests import MAX_RECEIPTS, Lease, Messages, OnUnknown, renew_if_due
 
 ACK_DELAY_S = 0.05
 """Maximum time, in seconds, for which a ``Worker`` holds an acknowledgement back."""
-MAX_RECEIPTS = 10_000
-"""Maximum number of receipts that a node accepts in one request."""
 
-Messages: TypeAlias = Sequence[Mapping[str, Any]]
-OnUnknown: TypeAlias = Callable[[], None] | None
-"""A request's ``Call.on_unknown``."""
 logger = logging.getLogger("ayder.client")
 
 
-class FinishedJob(Protocol):
-    receipt: str
+class FinishedJob(Lease, Protocol):
     lost: bool
     expected_rejections: frozenset[str]
 
+    @property
+    def output(self) -> Output | None: ...
+
     def note_unknown_outcome(self, endpoint: str) -> None: ...
+
+    def report_lost_output(self) -> Plan[None]: ...
 
 
 class AckBuffer:
@@ -114,6 +120,15 @@ class AckBuffer:
 
         messages: Messages = []
         try:
+            jobs = yield from self._with_stored_output(jobs, limit_s)
+        except BaseException:
+            self._set_timer()
+            self._end_sending()
+            raise
+        if not jobs:
+            self._end_sending()
+            return []
+        try:
             body = as_bytes({field: [job.receipt for job in jobs]})
             timeout = min(limit_s, self._lease)
             request = Call("POST", f"{self._path}/{endpoint}", _ack_result, parameters, body, timeout=timeout, is_urgent=True)
@@ -141,9 +156,34 @@ class AckBuffer:
             self._set_timer()
             raise
         finally:
-            self._is_sending = False
-            self._sent.set()
+            self._end_sending()
         return messages
+
+    def _end_sending(self) -> None:
+        self._is_sending = False
+        self._sent.set()
+
+    def _with_stored_output(self, jobs: list[FinishedJob], limit_s: float) -> Plan[list[FinishedJob]]:
+        """Wait for the output of the oldest jobs. Return those that can be acknowledged now, or nack the first."""
+        deadline = self._policy.now() + limit_s
+        outputs = [job.output for job in jobs if job.output is not None]
+        for output in outputs:
+            output.hurry()
+        pauses = growing_pauses()
+        for output in outputs:
+            while output.is_pending:
+                if self._policy.now() >= deadline:
+                    self._set_timer()
+                    return []
+                yield from renew_if_due(self._policy, self._path, self._jobs[:MAX_RECEIPTS])
+                yield next(pauses)
+
+        stored = list(takewhile(lambda job: job.output is None or job.output.failure is None, jobs))
+        if not stored:
+            yield from jobs[0].report_lost_output()
+            with self._lock:
+                del self._jobs[0]
+        return stored
 
     def _set_timer(self) -> None:
         if not self.is_timer_set:

@@ -16,9 +16,8 @@ from ayder.client.requests.background import CLEANUP_TIMEOUT_S
 from ayder.client.requests.plans import Plan, StopSignal, Wait
 from ayder.client.requests.renewal import Renewal
 from ayder.client.requests.session import Session
-from ayder.client.workers.acks import MAX_RECEIPTS
 from ayder.client.workers.job_source import LeasedJob, SourceOptions
-from ayder.client.workers.lease_requests import send_receipts
+from ayder.client.workers.lease_requests import MAX_RECEIPTS, send_receipts
 
 logger = logging.getLogger("ayder.client")
 
