@@ -27,7 +27,7 @@ Time: TypeAlias = datetime | timedelta | int | str
 """A bound on timestamps: a ``datetime``, a ``timedelta`` before now, milliseconds since the Unix epoch, or RFC 3339 text."""
 
 _MAX_LAST = 1000
-"""A longer tail is searched from the key's oldest record, because a node limits ``from=last:N``."""
+"""A longer tail is searched from the key's oldest record, which bounds the work of one request."""
 
 logger = logging.getLogger("ayder.client")
 

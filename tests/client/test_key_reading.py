@@ -1,4 +1,4 @@
-"""A read by key takes few requests, and returns what a request for each partition would."""
+"""A read by key takes few requests, and returns the key's records in the order of storing."""
 
 from datetime import UTC, datetime, timedelta
 from random import Random
@@ -31,17 +31,33 @@ def numbers(records):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("seed", range(2))
-def test_the_records_and_their_order_equal_those_of_a_read_of_each_partition(topic, seed):
+def test_the_records_equal_those_of_a_read_of_each_partition(topic, seed):
     draw = Random(seed)
     topic.create(4)
     for first in range(0, 60, 10):
         places = [(draw.choice(["ann", "bob"]), draw.choice([None, None, 0, 3]), T + draw.randrange(9)) for _ in range(10)]
         topic.send_batch([Message(n, key, None, partition, time) for n, (key, partition, time) in enumerate(places, first)])
-    for _ in range(60):
+    for _ in range(30):
         start = draw.choice(["earliest", "latest", "last:1", "last:4", -7, -100, 0, 5, timedelta(hours=1)])
-        options = {"key": "ann", "limit": draw.choice([None, None, 0, 3]), "page_size": draw.choice([2, 2000])}
+        options = {"key": "ann", "page_size": draw.choice([2, 2000])}
         options |= draw.choice([{}, {}, {"since": T + 2, "until": T + 7}])
-        assert list(topic.read(start, **options)) == list(topic.read(start, partition=range(4), **options)), (start, options)
+        found = numbers(topic.read(start, **options))
+        assert sorted(found) == sorted(numbers(topic.read(start, partition=range(4), **options))), (start, options)
+        assert numbers(topic.read(start, limit=3, **options)) == found[:3], (start, options)
+
+
+@pytest.mark.slow
+def test_a_key_that_has_moved_is_read_in_the_order_of_storing(ayder, topic):
+    """Each record has an earlier timestamp than the one before."""
+    topic.create(1)
+    topic.send_batch([Message(number, "ann", timestamp_ms=T - number) for number in range(4)])
+    ayder.api("PUT", f"/broker/topics/{topic.name}", {"partitions": 5})
+    assert topic.send_batch([Message(number, "ann", timestamp_ms=T - number) for number in range(4, 8)])[0].partition != 0
+
+    starts = {"earliest": range(8), "last:2": [2, 3, 6, 7], -100: range(8), 0: range(8), 1: [1, 2, 3, 5, 6, 7]}
+    for start, expected in starts.items():
+        for options in ({}, {"page_size": 1}, {"page_size": 3, "follow": True, "limit": len(expected)}, {"idle_timeout": 0.01}):
+            assert numbers(topic.read(start, key="ann", **options)) == list(expected), (start, options)
 
 
 @pytest.mark.parametrize(
@@ -71,7 +87,7 @@ def test_a_following_read_continues_after_partitions_were_added(ayder, topic, ow
     assert next(records).json() == 0
     ayder.api("PUT", f"/broker/topics/{topic.name}", {"partitions": 5})
     assert topic.send(5, key="ann").partition != 0
-    assert sorted(next(records).json() for _ in range(5)) == [1, 2, 3, 4, 5]
+    assert [next(records).json() for _ in range(5)] == [1, 2, 3, 4, 5]
     topic.send_batch([Message(6, "ann"), Message(7, "ann")])
     assert numbers(records) == [6]
 

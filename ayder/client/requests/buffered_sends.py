@@ -3,7 +3,8 @@
 A producer finds the tracker through a context variable, so it may belong to any client. Tasks that the handler starts inherit
 the variable, as do ``asyncio.to_thread`` and its equivalents. A plain thread does not. There are three kinds of tracker:
 
-* ``Sends`` covers a thread or task outside any handler, for a loop that commits by hand.
+* ``Sends`` covers a thread or task outside any handler, for a loop that commits by hand. A failure is raised only once,
+  so that the program can start again with a new producer.
 * ``BufferedSends`` covers a consumer, which commits while its handler goes on. A producer that fails stays *failed* there until
   the program has seen its error and the handler has not raised it.
 * ``JobSends`` covers one job, which *owns* the records. If a node rejects one of them, the producer drops that job's unsent
@@ -112,7 +113,13 @@ class Sends:
             while _is_on_its_way(buffer, entry) and not _blocks_its_loop(backend, buffer):
                 yield next(pauses)
         if (failure := self.failure) is not None:
+            self._note_raised(failure)
             raise failure.with_traceback(None)
+
+    def _note_raised(self, failure: Exception) -> None:
+        for buffer in self._newest.copy():
+            if buffer.failure is failure:
+                self._newest.pop(buffer, None)
 
     def _has_seen_failure(self, buffer: Buffer) -> bool:
         return buffer.is_failure_seen
@@ -139,6 +146,9 @@ class BufferedSends(Sends):
     def add(self, buffer: Buffer, entry: Entry) -> None:
         super().add(buffer, entry)
         self._added[buffer] = entry
+
+    def _note_raised(self, failure: Exception) -> None:
+        """Keep the failure, because it may concern earlier records than the one whose handler has had it."""
 
     def begin_flush(self) -> None:
         """Have the records that were added so far sent at once. ``is_flushing`` ignores later ones."""
@@ -207,6 +217,9 @@ class JobSends(Sends):
             if not rejection.is_seen:
                 return rejection.error
         return super().failure
+
+    def _note_raised(self, failure: Exception) -> None:
+        """Keep the failure, so that a handler cannot finish its job by catching the error of a commit or transaction."""
 
     def _has_seen_failure(self, buffer: Buffer) -> bool:
         return buffer in self.seen_failures

@@ -8,7 +8,6 @@ import re
 import pytest
 
 from ayder.client import Client, Invalid
-from ayder.client.records import warn_of_none
 from tests.cli.conftest import cli  # noqa: F401
 from tests.http.webhooks.hooks import SECRET, URL_SECRET, secret_file
 from tests.support.server import Server
@@ -59,7 +58,6 @@ def run(node, cli, tmp_path, monkeypatch, caplog):  # noqa: F811
     """Return a function that runs a hop, and returns what has arrived and the warnings."""
     url, ayder, sink = node
     monkeypatch.setenv("AYDER_URL", url)
-    warn_of_none.cache_clear()
 
     def run(hop, topic, changes):
         scene = Scene(url, ayder, sink, topic, changes, tmp_path, cli)

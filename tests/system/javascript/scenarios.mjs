@@ -185,51 +185,55 @@ export async function aWarningOfTheNodeIsPassedOnOnce() {
   assert.deepEqual(warnings, ["look"]);
 }
 
-export async function aValueThatBecomesAnEmptyObjectGetsOneWarning() {
+export async function aValueThatJsonWouldEmptyIsRefused() {
   const writes = [
     (via, value) => via.publish(topic, value),
     (via, value) => via.publishBatch(topic, [{ value }]),
     (via, value) => via.kv(topic).put("k", value),
     (via, body) => via.request("PUT", `/kv/${topic}/k`, { body }),
   ];
-  const values = { Error: new RangeError("a"), Headers: new Headers({ a: "b" }), FormData: new FormData() };
-  values.URLSearchParams = new URLSearchParams("a=b");
-  for (const write of writes) {
-    const fresh = connect({ ...PATIENT, onWarning });
-    await write(fresh, [{}, Object.assign(new Error(), { toJSON: () => "described" })]);
-    assert.deepEqual(warnings, []);
-    for (const [name, value] of Object.entries(values)) {
-      await write(fresh, { nested: [value] });
-      assert.match(warnings.pop(), RegExp(`type ${name} is stored as {}`));
-      await write(fresh, value);
-      assert.deepEqual(warnings, []);
+  class Account {
+    #name = "ann";
+    get name() {
+      return this.#name;
     }
   }
-  assert.equal((await client.kv(topic).get("k")).text(), "{}");
+  const emptied = [new RangeError("a"), new DOMException("a"), new Headers({ a: "b" }), new FormData(), new URLSearchParams("a=b")];
+  emptied.push(/a/, new WeakMap(), new Response("a"), [1].values(), new Account(), new Date(NaN));
+  const complete = [{}, [], Object.create(null), new (class {})(), Object(1), new Date(0), null];
+  complete.push(Object.assign(new Error(), { toJSON: () => "described" }));
+  for (const write of writes) {
+    await write(client, complete);
+    for (const value of emptied) {
+      await assert.rejects(write(client, { nested: [value] }), TypeError);
+      await assert.rejects(write(client, value), TypeError);
+    }
+  }
+  assert.equal((await client.kv(topic).get("k")).text(), JSON.stringify(complete));
 }
 
-export async function nullWithAKeyGetsOneWarningBecauseItDeletesNothing() {
+export async function nullWithAKeyIsATombstone() {
   const writes = [
-    (via, value, fields) => via.publish(topic, value, fields),
-    (via, value, fields) => via.publishBatch(topic, [{ value, ...fields }]),
+    (value, fields) => client.publish(topic, value, fields),
+    (value, fields) => client.publishBatch(topic, [{ value, ...fields }]),
   ];
+  const expected = [];
   await create();
   for (const write of writes) {
     for (const key of ["k", new Uint8Array([255])]) {
-      const fresh = connect({ ...PATIENT, onWarning });
-      await write(fresh, null, {});
-      await write(fresh, "null", { key });
-      await write(fresh, null, { key, headers: { "Ayder-Tombstone": "" } });
-      assert.deepEqual(warnings, []);
-      await write(fresh, null, { key });
-      await write(fresh, null, { key });
-      assert.match(warnings.pop(), /null is stored/);
-      assert.deepEqual(warnings, []);
+      await write(null, {});
+      await write("null", { key });
+      await write(null, { key, headers: { "Ayder-Tombstone": "" } });
+      await write(null, { key });
+      await write("last", { key, tombstone: true });
+      await write(undefined, { key, tombstone: true });
+      expected.push(["null", false], ["null", false], ["null", true], ["null", true], ["last", true], ["", true]);
     }
+    await assert.rejects(write("", { tombstone: true }), /needs the key/);
+    await assert.rejects(write("", { key: "k", tombstone: "false" }), TypeError);
   }
-  const records = await take(5, topic);
-  assert.deepEqual(records.map((record) => record.text()), Array(5).fill("null"));
-  assert.deepEqual(records.map((record) => record.isTombstone), [false, false, true, false, false]);
+  const records = await take(expected.length, topic);
+  assert.deepEqual(records.map((record) => [record.text(), record.isTombstone]), expected);
 }
 
 export async function aContinuousQueryTakesItsOptionsForWrongClocks() {

@@ -43,7 +43,9 @@ export function batchLine(message) {
   const { value, key = "", headers, partition, priority, delayMs = 0, tombstone = false, ...unknown } = message;
   rejectUnknown(unknown);
   if (typeof key !== "string" && !isBinary(key)) throw new TypeError("a key must be a string or bytes");
-  const line = { value_b64: toBytes(value).toString("base64"), headers: plainHeaders(headers), partition, priority };
+  if (typeof tombstone !== "boolean") throw new TypeError("tombstone must be true or false");
+  const bytes = toBytes(tombstone && value === undefined ? "" : value);
+  const line = { value_b64: bytes.toString("base64"), headers: plainHeaders(headers), partition, priority };
   line.key_b64 = toBytes(key).toString("base64") || undefined;
   if (tombstone && !line.key_b64) throw new TypeError("a tombstone needs the key to delete");
   const isTombstone = tombstone || (value === null && line.key_b64);

@@ -5,8 +5,8 @@ import { randomUUID } from "node:crypto";
 
 const UTF8 = new TextDecoder("utf-8", { fatal: true, ignoreBOM: true });
 const OPAQUE_TYPES = [Map, Set, Promise, Blob, ArrayBuffer];
-/** JSON has none of their content either, unless they have properties of their own. */
-const EMPTIED_TYPES = ["Error", "DOMException", "Headers", "FormData", "URLSearchParams"];
+/** The types that lose nothing in JSON although they have no enumerable property. */
+const COMPLETE_TYPES = ["Object", "Number", "String", "Boolean"];
 const STRING_OR_NUMBER = /"[^"\\]*(?:\\.[^"\\]*)*"|-?\d[\d.eE+-]*/g;
 
 export class Content {
@@ -52,16 +52,27 @@ export function plainHeaders(headers) {
   return Object.fromEntries([...headers.keys()].map((name) => [name, headers.get(name)]));
 }
 
+/** Whether an object has content, but none in an enumerable property, as with an Error, a RegExp or a class with private fields. */
+function wouldBeEmptied(value) {
+  if (typeof value !== "object" || value === null || Array.isArray(value) || Object.keys(value).length > 0) return false;
+  if (ArrayBuffer.isView(value)) return value.byteLength > 0;
+  if (!COMPLETE_TYPES.includes(typeName(value))) return true;
+  const inherited = Object.entries(Object.getOwnPropertyDescriptors(Object.getPrototypeOf(value) ?? {}));
+  return inherited.some(([name, property]) => property.get && name !== "__proto__");
+}
+
 /** Like JSON.stringify, but keep the digits of a bigint, and refuse what would silently become `null` or `{}`. */
 export function stringify(data) {
   let mark;
-  const text = JSON.stringify(data, (_name, value) => {
+  const text = JSON.stringify(data, function (name, value) {
     if (typeof value === "bigint") return (mark ??= newIntegerMark()) + value;
     if (typeof value === "number" && !Number.isFinite(value)) throw new TypeError(`JSON cannot hold ${value}`);
     const isOpaque = OPAQUE_TYPES.some((type) => value instanceof type) || value?.[Symbol.asyncIterator];
     if (isOpaque) throw new TypeError(`JSON cannot hold a ${value.constructor.name}`);
-    const isEmptied = typeof value === "object" && EMPTIED_TYPES.includes(typeName(value)) && Object.keys(value).length === 0;
-    if (isEmptied) throw new TypeError(`JSON cannot hold a ${typeName(value)}; convert it to a string or a plain object`);
+    if (value === null && this[name] instanceof Date) throw new TypeError("JSON cannot hold an invalid Date");
+    if (wouldBeEmptied(value)) {
+      throw new TypeError(`JSON would store this ${value.constructor?.name} as {}; convert it to a string or a plain object`);
+    }
     return value;
   });
   if (text === undefined) throw new TypeError(`JSON cannot hold a value of type ${typeof data}`);

@@ -1,0 +1,265 @@
+"""A job is finished only once the records that its handler gave to producers are stored."""
+
+import threading
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import ExitStack, contextmanager, suppress
+from functools import partial
+
+import anyio
+import pytest
+
+from ayder.client import AsyncClient, AyderError, Client, Invalid, Message, Unavailable
+from ayder.client.producer import _Buffer
+from ayder.client.requests.plans import Pause
+from ayder.client.requests.retry_policy import RetryPolicy
+from tests.client.job_queues import dead, queue_of, remaining
+from tests.client.output_handlers import REJECTED, forward
+from tests.client.renewals import renew_every
+from tests.support.waiting import wait_for
+
+pytestmark = pytest.mark.slow
+
+NEVER_S = 3600
+
+
+class Link:
+    """Holds back the batches of all producers in this process until it is opened, and then sends them or raises ``error``."""
+
+    def __init__(self, monkeypatch):
+        self.is_open = False
+        self.error = None
+        self.batches = 0
+
+        def execute(buffer, request, limit_s, original=_Buffer._execute):
+            while not self.is_open:
+                yield Pause(0.002)
+            if self.error is not None:
+                raise self.error
+            self.batches += 1
+            yield from original(buffer, request, limit_s)
+
+        monkeypatch.setattr(_Buffer, "_execute", execute)
+
+
+@pytest.fixture
+def link(monkeypatch):
+    link = Link(monkeypatch)
+    yield link
+    link.is_open = True
+
+
+@pytest.fixture
+def other(ayder_node):
+    """A second client, whose producers may have failed when it is closed."""
+    with suppress(AyderError), Client(ayder_node.url) as client:
+        yield client
+
+
+def relay(client, values, **settings):
+    """Return a queue and the topic for its output. By default, a job has five attempts without delays."""
+    queue = queue_of(client, values, **{"max_attempts": 5, "dead_letter": "dead", "backoff": [0]} | settings)
+    output = client.topic(f"{queue.topic}.out")
+    output.create(1)
+    return queue, output
+
+
+def texts(topic):
+    return sorted(record.text for record in topic.read())
+
+
+def leased(queue):
+    return len(list(queue.list_jobs("leased")))
+
+
+def in_blocks(jobs, handle):
+    for job in jobs:
+        with job:
+            handle(job)
+
+
+def run(queue, mode, handle, **options):
+    if mode == "blocks":
+        in_blocks(queue.jobs(follow=False, **options), handle)
+    elif mode == "worker":
+        with queue.worker() as worker:
+            in_blocks(worker.jobs(follow=False, batch=10, **options), handle)
+    else:
+        queue.run(handle, follow=False, concurrency=4 if mode == "slots" else 1, processes=mode == "processes", **options)
+
+
+@contextmanager
+def meanwhile(link, function, *arguments, **options):
+    """Run a function in a thread, and open the link at the end of the block."""
+    with ThreadPoolExecutor() as threads:
+        running = threads.submit(function, *arguments, **options)
+        try:
+            yield
+        finally:
+            link.is_open = True
+        running.result()
+
+
+@pytest.mark.parametrize(
+    ("mode", "settings", "started"),
+    [
+        ("run", {}, 4),
+        ("run", {"max_attempts": None, "dead_letter": None}, 4),
+        ("run", {"max_attempts": 3}, 4),
+        ("run", {"max_attempts": 2}, 1),
+        ("run", {"max_attempts": 1}, 1),
+        ("run", {"order": "partition"}, 1),
+        ("blocks", {}, 1),
+        ("worker", {}, 4),
+    ],
+)
+def test_a_job_keeps_its_lease_until_its_output_is_stored(ayder, link, monkeypatch, mode, settings, started):
+    """Later jobs start meanwhile, unless a kill could then leave the waiting ones with less than two attempts."""
+    renewals = []
+    execute = RetryPolicy.execute
+    monkeypatch.setattr(RetryPolicy, "execute", lambda self, call: renewals.append(call.is_renewal) or execute(self, call))
+    renew_every(monkeypatch, 0.02)
+    queue, output = relay(ayder, "abcd", **settings)
+    producer = output.producer(linger=NEVER_S)
+    with meanwhile(link, run, queue, mode, lambda job: producer.send(job.value)):
+        wait_for(lambda: len(producer.unsent) >= started)
+        renewals.clear()
+        wait_for(lambda: sum(renewals) >= 3)
+        assert (len(producer.unsent), leased(queue), len(list(queue.list_jobs()))) == (started, started, 4)
+    assert (texts(output), remaining(queue)) == (list("abcd"), "")
+    assert link.batches <= (2 if started == 4 else 4)
+
+
+@pytest.mark.parametrize("mode", ["run", "slots", "processes", "blocks", "worker"])
+def test_a_rejected_record_fails_only_its_job(ayder, ayder_node, mode):
+    good = [str(number) for number in range(12)]
+    queue, output = relay(ayder, [*good[:7], "bad", *good[7:]], max_attempts=3)
+    run(queue, mode, partial(forward, ayder_node.url, NEVER_S))
+    assert list(dead(queue)) == ["bad"]
+    assert "header" in dead(queue)["bad"]
+    assert texts(output) == sorted(f"{text}.{part}" for text in good for part in (1, 2))
+
+
+@pytest.mark.parametrize("backend", ["trio", "asyncio"])
+@pytest.mark.parametrize("mode", ["run", "blocks"])
+def test_async_jobs_wait_for_their_output(ayder, ayder_node, backend, mode):
+    queue, output = relay(ayder, ["a", "bad", "b"], max_attempts=3)
+
+    async def main():
+        async with AsyncClient(ayder_node.url) as client, client.topic(output.name).producer(linger=NEVER_S) as producer:
+
+            async def handle(job):
+                await producer.send(job.value, headers=REJECTED if job.text == "bad" else None)
+
+            if mode == "run":
+                await client.queue(queue.topic, "g").run(handle, follow=False)
+            else:
+                async for job in client.queue(queue.topic, "g").jobs(follow=False):
+                    async with job:
+                        await handle(job)
+            return texts(output)
+
+    assert anyio.run(main, backend=backend) == ["a", "b"]
+    assert list(dead(queue)) == ["bad"]
+
+
+def test_a_handler_that_catches_a_rejection_has_handled_its_job(ayder):
+    queue, output = relay(ayder, "a")
+    producer = output.producer()
+
+    def handle(job):
+        producer.send(job.value, partition=7)
+        with suppress(AyderError):
+            producer.flush()
+
+    queue.run(handle, follow=False)
+    assert (dead(queue), remaining(queue)) == ({}, "")
+
+
+def test_a_failure_that_another_job_has_seen_finishes_no_waiting_job(ayder, other, link):
+    queue, output = relay(ayder, "ab", backoff=[NEVER_S])
+    producer = other.topic(output.name).producer()
+    link.error = Unavailable("no node")
+
+    def handle(job):
+        producer.send(job.value)
+        if job.text == "b":
+            link.is_open = True
+            with suppress(Unavailable):
+                producer.flush()
+
+    queue.run(handle, follow=False)
+    assert [job.preview for job in queue.list_jobs("retrying")] == ["a"]
+
+
+def test_a_rejection_fails_every_job_whose_block_is_open(ayder):
+    queue, output = relay(ayder, "ab", backoff=[NEVER_S])
+    with ExitStack() as blocks:
+        for job in queue.jobs(follow=False):
+            blocks.enter_context(job)
+        output.producer().send("both", headers=REJECTED)
+    assert len(list(queue.list_jobs("retrying"))) == 2
+
+
+def test_a_draining_worker_waits_for_the_jobs_that_a_waiting_one_holds_back(ayder):
+    queue, output = relay(ayder, [Message(text, key="k") for text in "abc"], order="key")
+    producer = output.producer(linger=NEVER_S)
+    queue.run(lambda job: producer.send(job.value), follow=False)
+    assert [record.text for record in output.read()] == list("abc")
+
+
+@pytest.mark.parametrize("max_attempts", [1, 5])
+def test_a_job_whose_output_outlasts_the_grace_period_is_released(ayder, other, link, max_attempts):
+    queue, output = relay(ayder, "a", max_attempts=max_attempts)
+    producer = output.producer()
+    worker = threading.Thread(
+        target=other.queue(queue.topic, "g").run, args=[lambda job: producer.send(job.value)], kwargs={"grace": 0.05}
+    )
+    worker.start()
+    wait_for(lambda: producer.unsent)
+    other.close()
+    worker.join()
+    assert remaining(queue) == "a"
+
+
+def test_the_crash_of_a_child_finishes_no_job_whose_output_it_had(ayder, ayder_node):
+    queue, output = relay(ayder, ["a", "b", "crash"], max_attempts=3)
+    run(queue, "processes", partial(forward, ayder_node.url, NEVER_S))
+    assert (list(dead(queue)), set(texts(output))) == (["crash"], {"a.1", "a.2", "b.1", "b.2"})
+
+
+@pytest.mark.parametrize("way", ["record", "group", "transaction", "ack"])
+@pytest.mark.parametrize("is_rejected", [False, True])
+def test_a_loop_that_commits_by_hand_waits_for_its_producers(ayder, other, way, is_rejected):
+    queue, output = relay(ayder, "a")
+    group = ayder.group("g" if way == "ack" else "by-hand")
+    producer = other.topic(output.name).producer(linger=NEVER_S)
+
+    def loop():
+        for item in queue.jobs(follow=False) if way == "ack" else group.read(queue.topic):
+            producer.send(item.value, headers=REJECTED if is_rejected else None)
+            if way == "record":
+                item.commit()
+            elif way == "group":
+                group.commit(item)
+            else:
+                with ayder.transaction() as changes:
+                    changes.ack(item) if way == "ack" else changes.commit(group.name, item)
+
+    with ThreadPoolExecutor() as threads:  # a failure stays with the thread that has used the producer
+        error = threads.submit(loop).exception()
+    unfinished = len(list(group.read(queue.topic)))
+    assert (isinstance(error, Invalid), texts(output), unfinished) == ((True, [], 1) if is_rejected else (False, ["a"], 0))
+
+
+def test_a_loop_can_start_again_with_a_new_producer(ayder, other):
+    queue, output = relay(ayder, "a")
+
+    def loop(headers):
+        for record in ayder.group("by-hand").read(queue.topic):
+            other.topic(output.name).producer(linger=NEVER_S).send(record.value, headers=headers)
+            record.commit()
+
+    with pytest.raises(Invalid):
+        loop(REJECTED)
+    loop(None)
+    assert (texts(output), list(ayder.group("by-hand").read(queue.topic))) == (["a"], [])
