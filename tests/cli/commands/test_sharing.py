@@ -1,7 +1,6 @@
 """``ayder consume -g``, with and without ``--share``, and what ``ayder group`` says about running consumers."""
 
 import os
-import re
 import signal
 import subprocess
 import sys
@@ -86,18 +85,31 @@ def test_a_command_that_has_ended_does_not_keep_members_waiting(cli, client, mon
 
 @pytest.mark.slow
 @pytest.mark.parametrize("words", [[], ["--share"]])
-def test_a_closed_pipe_is_reported_with_the_number_of_committed_records(node, client, words):
+def test_only_what_a_pipes_reader_has_taken_is_committed(node, client, words):
     name = f"pipe{len(words)}"
     client.topic(name).create(1)
-    client.topic(name).send_batch(["x" * 20] * 9000)  # a page fits in the pipe, but the topic does not
+    client.topic(name).send_batch(["x" * 20] * 9000)
     with start(node, name, "-g", name, *words) as process:
-        process.stdout.read(2000 * 21 + 1)
+        for _ in range(1234 * 21 + 1):  # as a shell's `read` does, up to the first byte of a record
+            os.read(process.stdout.fileno(), 1)
         process.stdout.close()
         message = process.stderr.read().decode()
         assert process.wait(HANG_S) == 0
-    committed = 9000 - client.group(name).info()["lag"]
-    assert committed >= 2000
-    assert re.search(r"closed, but ([\d,]+) records", message)[1] == f"{committed:,}"
+    assert client.group(name).info()["lag"] == 9000 - 1234
+    assert "took 1,234 records" in message
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("words", [[], ["-f"]])
+def test_a_signal_leaves_the_unread_records_of_a_pipe_uncommitted(node, client, words):
+    name = f"unread{len(words)}"
+    client.topic(name).create(1)
+    client.topic(name).send_batch(["x"] * 300)
+    with start(node, name, "-g", name, *words) as process:
+        assert os.read(process.stdout.fileno(), 30) == b"x\n" * 15
+        process.terminate()
+        assert process.wait(HANG_S) == -signal.SIGTERM
+    assert client.group(name).info()["lag"] == 285
 
 
 @pytest.mark.slow
