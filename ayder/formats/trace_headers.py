@@ -18,10 +18,13 @@ _STRING: Final = rb'"(?:[^"\\]++|\\.)*+"'
 _MEMBER: Final = rb"%b\s*+:\s*+%b" % (_STRING, _STRING)
 _LISTED_MEMBER: Final = re.compile(rb"(\s*+,\s*+)?(%b)" % _MEMBER)
 _HEADERS: Final = re.compile(
-    rb'(?P<opening>(?P<before>[{,])\s*+"headers"\s*+:\s*+\{\s*+)(?P<members>%b(?:\s*+,\s*+%b)*+)'
+    rb'(?P<opening>(?P<before>[{,])\s*+"headers"\s*+:\s*+\{\s*+)(?P<members>%b(?>(?:\s*+,\s*+%b)*))'
     rb"(?P<closing>\s*+\}(?P<after>\s*+,\s*+)?)" % (_MEMBER, _MEMBER)
 )
-"""Matches a ``headers`` field and the commas around it. It cannot match inside a JSON string, where quotes are escaped."""
+"""Matches a ``headers`` field and the commas around it. It cannot match inside a JSON string, where quotes are escaped.
+
+The members are in an atomic group: in a possessive repeat, Python 3.11.2 keeps the comma of a member that fails to match.
+"""
 
 
 def without_trace_headers(body: bytes, values: Iterable[bytes]) -> bytes:
