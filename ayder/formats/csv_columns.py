@@ -1,14 +1,17 @@
-"""Decides what the cells of a CSV column become in JSON, and warns about columns that are easily misread.
+"""Decides what the cells of a CSV column become in JSON, and rejects those that are ambiguous.
 
 A numeric cell becomes a number, an empty cell ``null``, and any other cell a string, with these exceptions:
 
 * In a column that also contains text, such as ``007`` or ``2.0.1``, every cell remains a string, as it was written.
+* A number that could be a list of integers, such as ``2,3``, is rejected unless the request names the format, or the column has
+  a number such as ``1.250,00`` that cannot be one.
 * A long number, such as ``1,234,567,890``, is a number if the request names the format, unless the column has nothing but IP
   addresses. If the format was detected, the column must also have a shorter number with thousands separators.
 * A column that contains only true and false becomes boolean.
 * On request, a *marker* for a missing value, such as ``NA``, becomes ``null`` in a column of numbers or booleans. In a column of
   text it is kept, because it may be real data: NA is also the country code of Namibia.
-* If the rows are encoded with a schema, a cell stays text if its field accepts only text.
+* If the rows are encoded with a schema, a cell stays text if its field accepts only text. A day number in a date field is
+  rejected, because spreadsheets and schemas count from different years.
 """
 
 from __future__ import annotations
@@ -24,7 +27,7 @@ from ayder.formats.csv_numbers import THOUSANDS, Decimals, long_number_format, n
 
 FieldKind = Literal["text", "required text", "date", "timestamp"]
 """The schema field types that affect how a cell is parsed. Required text is not nullable, so an empty cell is ``""``."""
-TEXT_KINDS: Final = ("text", "required text")
+_TEXT_KINDS: Final = ("text", "required text")
 
 _BOOLEANS: Final = {"true": True, "false": False}
 """Boolean cells in lower case. Excel writes TRUE and Python writes True."""
@@ -54,7 +57,8 @@ _MAX_QUOTED_CHARACTERS: Final = 40
 def _shape(cell: str, formats: tuple[bool, bool]) -> Hashable:
     """Return the properties of a cell that affect its column. All cells of one shape are numbers, or all are text."""
     if any(formats):
-        return formats, cell.isdecimal(), "," in cell, "." in cell
+        has_comma = "," in cell
+        return formats, has_comma, "." in cell, has_comma and bool(_INTEGER_LIST.fullmatch(cell))
     long_format = long_number_format(cell)
     return long_format and (long_format, bool(_IP_ADDRESS.fullmatch(cell)))
 
@@ -72,14 +76,12 @@ class Column:
         """The first cell of each shape, other than booleans and markers."""
         self._boolean = self._marker = self._serial = ""
         """The first boolean, the first marker and the first number that may be a spreadsheet date, or empty strings."""
-        self._lists: dict[tuple[bool, bool], str] = {}
-        """The first number that could also be a list of integers, by its ``number_formats``."""
         self._number = number_reader("json", reads_long_numbers=False)
         self._may_be_dates = kind is None and bool(_DATE_NAME.search(_WORD_START.sub(" ", name)))
         self._serial_in_timestamp = ""
 
     def observe(self, cells: Iterable[str]) -> None:
-        if self.kind in TEXT_KINDS:
+        if self.kind in _TEXT_KINDS:
             return
         for cell in filter(None, dict.fromkeys(cells)):
             if self.kind == "timestamp" and not self._serial_in_timestamp and _SERIAL.fullmatch(cell):
@@ -92,11 +94,17 @@ class Column:
             else:
                 formats = number_formats(cell)
                 self._examples.setdefault(_shape(cell, formats), cell)
-                if "," in cell and any(formats) and formats not in self._lists and _INTEGER_LIST.fullmatch(cell):
-                    self._lists[formats] = cell
                 if any(formats) and self._may_be_dates:
                     self._may_be_dates = bool(_SERIAL.fullmatch(cell))
                     self._serial = self._serial or cell
+
+    def is_text_in_any_format(self) -> bool:
+        return self.kind in _TEXT_KINDS or bool(self._evident_text())
+
+    def _evident_text(self) -> str:
+        """Return a cell that makes this a column of text whatever the number format is, or an empty string."""
+        texts = (cell for cell in self._examples.values() if not (any(number_formats(cell)) or long_number_format(cell)))
+        return next(texts, self._boolean if self._examples else "")
 
     def set_format(self, number_format: Decimals, *, is_detected: bool) -> None:
         """Set the file's number format, and decide whether this column's long numbers are numbers."""
@@ -113,8 +121,7 @@ class Column:
 
     def _text(self) -> str:
         """Return an example of the text in this column, or an empty string if it has only numbers or only booleans."""
-        mixed_boolean = self._boolean if self._examples else ""
-        return next((cell for cell in self._examples.values() if self._number(cell) is None), mixed_boolean)
+        return self._evident_text() or next((cell for cell in self._examples.values() if self._number(cell) is None), "")
 
     def _has_missing_values(self) -> bool:
         """Return whether the column has placeholders such as ``NA``, and otherwise only numbers or only booleans."""
@@ -143,33 +150,32 @@ class Column:
             return lambda cell: cell or None
         return plain
 
-    def date_problem(self) -> str:
-        """Return an error message if the schema would take a number for a time since 1970, or else an empty string."""
-        column = f"column {self.name[:_MAX_QUOTED_CHARACTERS]!r}"
+    def require_no_day_numbers(self) -> None:
+        """Raise ``ValueError`` if the schema would take what may be a spreadsheet's date for a time since 1970."""
         if cell := self._serial_in_timestamp:
-            return f"{column}: {cell} would be a time in 1970; if it is a spreadsheet date, format it as in 2026-03-01T00:00:00Z"
-        cell = next(filter(self._number, self._examples.values()), "")
-        if cell and self.kind == "date":
-            return (
-                f"{column}: {cell[:_MAX_QUOTED_CHARACTERS]} would be days since 1970, but a spreadsheet counts from 1900; "
-                "write dates as in 2026-03-01"
+            raise ValueError(
+                f"{self._label()}: {cell} would be a time in 1970; if it is a spreadsheet date, format it as in "
+                "2026-03-01T00:00:00Z"
             )
-        return ""
+        if self.kind == "date" and (cell := next(filter(self._number, self._examples.values()), "")):
+            raise ValueError(
+                f"{self._label()}: {cell} would be days since 1970, but a spreadsheet counts from 1900; write dates as in "
+                "2026-03-01"
+            )
 
-    def list_warning(self) -> str:
-        """Return a warning if a cell such as ``2,2`` becomes a number although it could be a list, or else an empty string."""
-        number = self._number
-        cell = next(filter(number, self._lists.values()), "")
-        return cell and (
-            f"column {self.name[:_MAX_QUOTED_CHARACTERS]!r}: {cell!r} is read as the number {number(cell)}, but could be a list; "
-            "pass decimal=json to keep such cells as text, or decimal=comma or decimal=point to confirm the format"
-        )
+    def may_be_lists(self) -> bool:
+        """Return whether the column would be numeric, but all its cells with separators could be lists of integers."""
+        cells = [cell for cell in self._examples.values() if "," in cell or "." in cell]
+        return all(map(_INTEGER_LIST.fullmatch, cells)) and not self._text()
+
+    def _label(self) -> str:
+        return f"column {self.name[:_MAX_QUOTED_CHARACTERS]!r}"
 
     def warnings(self) -> Iterator[str]:
         """Yield a warning for each way in which the column's values may be stored differently than a user expects."""
         if self._is_strict:
             return
-        column = f"column {self.name[:_MAX_QUOTED_CHARACTERS]!r}"
+        column = self._label()
         numbers = list(filter(self._number, self._examples.values()))
         text = self._text()
         long_format = long_number_format(text)

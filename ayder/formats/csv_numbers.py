@@ -12,7 +12,7 @@ from __future__ import annotations
 import re
 from collections.abc import Callable, Iterable, Sequence
 from functools import partial
-from typing import Final, Literal, get_args
+from typing import Final, Literal, NamedTuple, get_args
 
 Decimals = Literal["point", "comma", "json"]
 """The number format: ``1,250.50``, ``1.250,50``, or strict JSON numbers with everything else treated as text."""
@@ -95,17 +95,22 @@ def _regular(cell: str) -> str:
     return _SPACED.sub("", cell) if _SPACED_NUMBER.fullmatch(cell) else cell
 
 
-def detect_format(rows: Iterable[tuple[int, Sequence[str]]], names: Sequence[str], delimiter: str) -> Decimals:
-    """Infer the number format from the CSV ``delimiter`` and from ``rows``, each a line number with its cells.
+class Clue(NamedTuple):
+    """The first cell of its kind in a column that says something about the decimal separator."""
 
-    Informal numbers, such as ``+1.5`` and ``.5``, count only if no other number has a separator. If they do not settle the
-    format, the result is ``json``, in which they stay text. Any other ambiguity raises ``ValueError``, which quotes a column
-    from ``names``.
-    """
-    first: dict[str, str] = {}  # the location of the first cell of each kind: "point", "comma" or "either"
-    informal: set[str] = set()
+    column: int
+    kind: str
+    """The format in which the cell is a number: ``point``, ``comma`` or ``either``."""
+    is_informal: bool
+    line: int
+    cell: str
+
+
+def find_clues(rows: Iterable[tuple[int, Sequence[str]]], delimiter: str) -> list[Clue]:
+    """Return the clues in ``rows``, each a line number with its cells, in the order of the file."""
+    clues: dict[tuple[int, str, bool], Clue] = {}
     for line, row in rows:
-        for name, cell in zip(names, row, strict=False):
+        for column, cell in enumerate(row):
             if ("," not in cell and "." not in cell) or cell[0] not in _STARTS or len(cell) > _MAX_NUMBER_CHARACTERS:
                 continue
             number = _regular(cell)
@@ -118,23 +123,36 @@ def detect_format(rows: Iterable[tuple[int, Sequence[str]]], names: Sequence[str
                 kind = "point" if is_point else "comma"
             else:
                 continue
-            if _INFORMAL.match(cell):
-                informal.add(kind)
-            elif kind not in first:
-                first[kind] = f"line {line}: {name!r} is {cell}"
+            key = (column, kind, _INFORMAL.match(cell) is not None)
+            if key not in clues:
+                clues[key] = Clue(*key, line, cell)
+    return list(clues.values())
+
+
+def detect_format(clues: Iterable[Clue], names: Sequence[str], delimiter: str) -> Decimals:
+    """Infer the number format from the CSV ``delimiter`` and from the ``clues`` of the columns that may be numeric.
+
+    Informal numbers, such as ``+1.5`` and ``.5``, count only if no other number has a separator. If they do not settle the
+    format, the result is ``json``, in which they stay text. Any other ambiguity raises ``ValueError``, which quotes a column
+    from ``names``.
+    """
+    first: dict[str, str] = {}  # the location of the first cell of each kind
+    informal: set[str] = set()
+    for clue in clues:
+        if clue.is_informal:
+            informal.add(clue.kind)
+        elif clue.kind not in first:
+            first[clue.kind] = f"line {clue.line}: {names[clue.column]!r} is {clue.cell}"
     if "point" in first and ("comma" not in first or delimiter == ","):
         return "point"
-    if "comma" in first and "point" not in first and delimiter != ",":  # between commas, "2,3" may as well be a list
+    if "comma" in first and "point" not in first:
         return "comma"
     if not first:
         unambiguous = informal - {"either"}
         if unambiguous == {"comma"}:
             return "comma"
         return "point" if not informal or unambiguous == {"point"} else "json"
-    if "point" in first:
-        what = f"{first['comma']}, and in {first['point']}"
-    else:
-        what = first.get("comma") or first["either"]
+    what = f"{first['comma']}, and in {first['point']}" if "point" in first else first["either"]
     raise ValueError(
         f"{what}. The decimal separator is ambiguous: pass decimal=comma or decimal=point, or decimal=json to treat "
         "such cells as text"

@@ -19,8 +19,8 @@ from typing import Final
 
 import msgspec
 
-from ayder.formats.csv_columns import TEXT_KINDS, Column, FieldKind
-from ayder.formats.csv_numbers import Decimals, detect_format
+from ayder.formats.csv_columns import Column, FieldKind
+from ayder.formats.csv_numbers import Decimals, detect_format, find_clues
 from ayder.formats.text_encoding import decode_text
 from ayder.model.work_meter import UNMETERED, WorkMeter
 
@@ -94,20 +94,9 @@ def csv_objects(
     names, rows = _table(source, max_rows)
     kinds = kinds or {}
     columns = [Column(name, is_strict=decimals == "json", drops_markers=drops_markers, kind=kinds.get(name)) for name in names]
-    observed = _observed(rows, columns)
-    number_format = decimals or detect_format(observed, names, delimiter)
-    for _ in observed:  # the columns must see every row, even those that ``detect_format`` did not need
-        pass
-    for column in columns:
-        column.set_format(number_format, is_detected=decimals is None)
+    _settle_columns(columns, rows, source, decimals)
     readers = [(column.name, column.reader()) for column in columns]
-    for column in columns:
-        if problem := column.date_problem():
-            raise ValueError(problem)
-    # Semicolons are the delimiter of locales with a decimal comma, so there only quotes suggest that 2,2 is not a number.
-    may_have_lists = decimals is None and (delimiter != ";" or source.has_quoted_list)
-    warnings = [warning for column in columns if may_have_lists and (warning := column.list_warning())]
-    warnings += [warning for column in columns for warning in column.warnings()]
+    warnings = [warning for column in columns for warning in column.warnings()]
     for warning in warnings[:_MAX_WARNINGS]:
         warn(warning)
     if len(warnings) > _MAX_WARNINGS:
@@ -116,6 +105,36 @@ def csv_objects(
     if on_row is not None:
         rows = _reported(rows, on_row)
     return (_encode({name: read(cell) for (name, read), cell in zip(readers, row, strict=False)}) for _, row in rows)
+
+
+def _settle_columns(
+    columns: list[Column], rows: Iterator[tuple[int, list[str]]], source: _Rows, decimals: Decimals | None
+) -> None:
+    """Show all rows to the columns, and give them the number format. Raise ``ValueError`` for an ambiguous number or date."""
+    observed = _observed(rows, columns)
+    if decimals is None:
+        all_clues = find_clues(observed, source.delimiter)
+        # A code such as 414.10 in a column of text says nothing about the file's numbers.
+        clues = [clue for clue in all_clues if not columns[clue.column].is_text_in_any_format()]
+        number_format = detect_format(clues, [column.name for column in columns], source.delimiter)
+    else:
+        clues = []
+        number_format = decimals
+        for _ in observed:
+            pass
+    for column in columns:
+        column.set_format(number_format, is_detected=decimals is None)
+        column.require_no_day_numbers()
+
+    # Semicolons are the delimiter of locales with a decimal comma, so there only quotes suggest that 2,2 is not a number.
+    if source.delimiter == ";" and number_format == "comma" and not source.has_quoted_list:
+        return
+    for clue in clues:
+        if columns[clue.column].may_be_lists():
+            raise ValueError(
+                f"line {clue.line}: {columns[clue.column].name!r} is {clue.cell}, which could be a number or a list: pass "
+                f"decimal={number_format} for numbers, or decimal=json to treat such cells as text"
+            )
 
 
 def _reported(rows: Iterator[tuple[int, list[str]]], on_row: Callable[[int], object]) -> Iterator[tuple[int, list[str]]]:
@@ -143,6 +162,7 @@ class _Rows:
     """
 
     def __init__(self, text: str, delimiter: str, lines_before: int, meter: WorkMeter) -> None:
+        self.delimiter = delimiter
         self.has_quoted_list = False
         """Whether the text so far has a cell such as ``"2,2"``. ``csv.reader`` does not say which cells were quoted."""
         self._meter = meter
@@ -254,12 +274,8 @@ def _require_matching_row(names: list[str], row: list[str]) -> None:
 
 
 def _observed(rows: Iterator[tuple[int, list[str]]], columns: list[Column]) -> Iterator[tuple[int, list[str]]]:
-    """Pass the cells to ``Column.observe``, and yield the rows. Cells that stay text are emptied, as they are not numbers."""
-    text_positions = [position for position, column in enumerate(columns) if column.kind in TEXT_KINDS]
+    """Pass the cells to ``Column.observe``, and yield the rows."""
     while block := list(islice(rows, 1 + _CELLS_AT_ONCE // max(len(columns), 1))):
         for column, cells in zip(columns, zip(*(row for _, row in block), strict=False), strict=False):
             column.observe(cells)
-        for position in text_positions:
-            for _, row in block:
-                row[position] = ""
         yield from block

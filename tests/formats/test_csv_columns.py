@@ -35,14 +35,14 @@ def test_a_marker_among_numbers_or_booleans_gets_a_warning_or_becomes_null(marke
 
 
 def test_informal_numbers_never_make_a_file_ambiguous():
-    assert read("p", ["12,50", ".22", "+1.5", "1.5e3"])[0] == [12.5, ".22", "+1.5", "1.5e3"]
-    assert read("p", ["+1.250", "7"])[0] == ["+1.250", 7]
+    assert read("p", ["12,50", ".22", "+1.5", "1.5e3"])[0] == ["12,50", ".22", "+1.5", "1.5e3"]
+    assert read("p", ["+1.250", "7"])[0] == ["+1.250", "7"]
     assert read("p", [".5", ",5"])[0] == [".5", ",5"]
 
 
 def test_numbers_among_text_get_a_warning():
     values, warning = read("mass", ["9", "NA", "12 kg"])
-    assert values == [9, "NA", "12 kg"]
+    assert values == ["9", "NA", "12 kg"]
     assert "'12 kg'" in warning
     assert "'$9.50'" in read("price", ["$9.50", "$100"])[1]
 
@@ -78,12 +78,12 @@ def test_numbers_of_every_length_are_read_in_a_given_format(number_format, sign,
 
 @pytest.mark.parametrize("number_format", ["point", "comma"])
 def test_a_long_number_needs_a_shorter_one_if_the_format_is_detected(number_format):
-    short, long = (in_format(cell, number_format) for cell in ("931,800,000", "1,234,567,890"))
-    assert read("n", [short, long]) == ([931_800_000, 1_234_567_890], "")
-    assert read("n", [long, "NA", short], drops_markers=True) == ([1_234_567_890, None, 931_800_000], "")
-    assert "'12 kg'" in read("n", [long, short, "12 kg"])[1]
+    short, long = (in_format(cell, number_format) for cell in ("931,800,000.5", "1,234,567,890"))
+    assert read("n", [short, long]) == ([931_800_000.5, 1_234_567_890], "")
+    assert read("n", [long, "NA", short], drops_markers=True) == ([1_234_567_890, None, 931_800_000.5], "")
+    assert read("n", [long, short, "12 kg"])[0] == [long, short, "12 kg"]
 
-    for others in ([], [7]):
+    for others in ([], ["7"]):
         values, warning = read("n", [long, *others])
         assert values == [long, *others]
         assert f"decimal={number_format}" in warning
@@ -116,14 +116,22 @@ def test_cells_that_only_resemble_long_numbers_stay_text(cell):
 @pytest.mark.sampled
 @pytest.mark.parametrize("code", ["V58.61", "E11", "007"])
 @pytest.mark.parametrize(("cell", "decimals"), [("414.10", None), ("414.100", "point"), ("414,10", "comma"), ("-1", None)])
-def test_a_number_among_codes_gets_a_warning_in_every_order(code, cell, decimals):
+def test_a_number_among_codes_stays_text_in_every_order(code, cell, decimals):
     for cells in itertools.permutations([code, cell, "414", "038.9"]):
-        values, warning = read("code", cells, decimals)
-        assert {code, "414", "038.9"} < set(values)
-        assert repr(code) in warning
-        assert repr(cell) in warning
+        assert read("code", cells, decimals)[0] == list(cells)
 
 
-def test_codes_that_all_stay_text_get_no_warning():
-    assert read("code", ["V58.61", "414", "038.9"]) == (["V58.61", "414", "038.9"], "")
-    assert read("code", ["V58.61", "414.10"], "comma") == (["V58.61", "414.10"], "")
+@pytest.mark.parametrize("code", ["414.10", "414,10", "414.100"])
+def test_a_column_of_text_says_nothing_about_the_decimal_separator(code):
+    table = f"code;price\n{code};%s\nV45.81;3\n"
+    for price in ("12,50", "12.50"):
+        assert json.loads(next(csv_objects((table % price).encode(), 9))) == {"code": code, "price": 12.5}
+    with pytest.raises(ValueError, match=r"'price' is 1\.250"):
+        csv_objects((table % "1.250").encode(), 9)
+
+
+@pytest.mark.parametrize("table", ['a,b\n"2,3",1', 'a,b\n"101,102",1.5', 'a;b\n"2,3";1', "a;b\n101,102;1.5", "a\tb\n2,3\t1"])
+def test_a_number_that_could_be_a_list_is_rejected(table):
+    with pytest.raises(ValueError, match=r"line 2: 'a' .* number or a list"):
+        csv_objects(table.encode(), 9)
+    assert "," in json.loads(next(csv_objects(table.encode(), 9, "json")))["a"]

@@ -45,10 +45,11 @@ def test_an_ambiguous_number_is_rejected_unless_the_separator_is_given(text: str
 
 
 def test_an_explicit_decimal_format_overrides_detection() -> None:
-    text = "item;price\na;1.250\nb;1,250\nc;7.25\nd;7,25\n"
-    assert prices(text, "comma") == [1250, Decimal("1.250"), "7.25", Decimal("7.25")]
-    assert prices(text, "point") == [Decimal("1.250"), 1250, Decimal("7.25"), "7,25"]
-    assert prices(text, "json") == [Decimal("1.250"), "1,250", Decimal("7.25"), "7,25"]
+    text = "item;price\na;1.250\nb;1,250\n"
+    assert prices(text, "comma") == [1250, Decimal("1.250")]
+    assert prices(text, "point") == [Decimal("1.250"), 1250]
+    assert prices(text, "json") == ["1.250", "1,250"]
+    assert prices(text + "c;7.25\n", "comma") == ["1.250", "1,250", "7.25"]
 
 
 @pytest.mark.sampled

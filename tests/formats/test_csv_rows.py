@@ -66,8 +66,8 @@ def test_codes_of_one_column_have_one_type() -> None:
     """Postcodes and article numbers: if some became numbers, they would not match the same codes from JSON in a join."""
     data = b"zip,article,n,at,size\n01067,4711,3,2026-03-01,12\n80331,TEE-1,,7,12 kg\n,,1.5,,n/a\n"
     assert list(csv_objects(data, 10)) == [
-        b'{"zip":"01067","article":"4711","n":3,"at":"2026-03-01","size":12}',
-        b'{"zip":"80331","article":"TEE-1","n":null,"at":7,"size":"12 kg"}',
+        b'{"zip":"01067","article":"4711","n":3,"at":"2026-03-01","size":"12"}',
+        b'{"zip":"80331","article":"TEE-1","n":null,"at":"7","size":"12 kg"}',
         b'{"zip":null,"article":null,"n":1.5,"at":null,"size":"n/a"}',
     ]
 

@@ -22,4 +22,6 @@ def test_long_numbers_and_a_code_in_the_last_row(cli, node, decimal):
     assert "'V58.61'" in result.err
     assert "'V58.61'" in response["warning"]
     for topic in (f"cli.{decimal}", f"http.{decimal}"):
-        assert cli("consume", topic, "-n", "1").documents == [{"code": 414.1, "volume": 1_234_567_890}]
+        assert cli("consume", topic, "-n", "1").documents == [
+            {"code": "414.10" if decimal == "point" else "414,10", "volume": 1_234_567_890}
+        ]

@@ -122,7 +122,7 @@ TIMESTAMP = {"type": "long", "logicalType": "timestamp-millis"}
 
 
 @pytest.mark.parametrize(
-    ("kind", "cell", "warns"),
+    ("kind", "cell", "is_rejected"),
     [
         (DATE, "46082", True),
         (["string", DATE], "7", True),
@@ -131,10 +131,11 @@ TIMESTAMP = {"type": "long", "logicalType": "timestamp-millis"}
         (TIMESTAMP, "1772323200000", False),
     ],
 )
-def test_a_number_in_a_date_field_gets_a_warning(cli, client, kind, cell, warns):
-    schema = AVRO | {"fields": [{"name": "due", "type": kind}]}
-    _, err = imported(cli, client, "avro", schema, f"due\n{cell}\n")
-    assert err.count("column 'due'") == err.count("1970") == warns
+def test_a_day_number_in_a_date_field_is_rejected(cli, client, kind, cell, is_rejected):
+    topic = binary_topic(cli, client, "avro", AVRO | {"fields": [{"name": "due", "type": kind}]})
+    result = cli("produce", topic.name, "--csv", "--encode", "-q", stdin=f"due\n{cell}\n".encode())
+    assert result.err.count("column 'due'") == result.err.count("1970") == is_rejected
+    assert len(list(topic.read())) == (not is_rejected)
 
 
 def test_create_and_set_take_the_framing(cli, client):
