@@ -178,6 +178,8 @@ def array_elements(text: bytes, max_records: int, meter: WorkMeter = UNMETERED) 
             try:
                 end = _end_of_value(view, at + 1)
             except msgspec.DecodeError as error:
+                if has_objects and text.startswith(b"]", end):
+                    raise InvalidJson("JSON does not allow a trailing comma", at) from None
                 if has_objects:
                     raise _invalid_json(parsable, at + 1, error) from None
                 return None

@@ -11,15 +11,11 @@ import codecs
 import re
 from typing import Final
 
-from ayder.formats.text_encoding import decode_text, line_and_byte
+from ayder.formats.text_encoding import UNMARKED_UTF16, decode_text, line_and_byte
 
 _MARKS: Final = (codecs.BOM_UTF8, codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE, codecs.BOM_UTF32_BE)
 _UTF16_MARKS: Final = _MARKS[1:3]
-_UTF16: Final = (
-    (re.compile(rb"(?:\s\0)*[\[{]\0[\s!-~]\0"), "utf-16-le"),
-    (re.compile(rb"(?:\0\s)*\0[\[{]\0[\s!-~]"), "utf-16-be"),
-)
-"""The beginning of a JSON object or array in UTF-16 without a byte-order mark."""
+_UNMARKED_UTF16: Final = re.compile(rb"\0?(?:\s\0){0,64}[\[{]\0[\s!-~](?:\0|\Z)")
 _HIGH: Final = 0xD800 >> 10
 _LOW: Final = 0xDC00 >> 10
 """The top six bits of a high and of a low surrogate. The other ten bits hold part of the code point."""
@@ -57,11 +53,12 @@ def as_utf8(data: bytes) -> bytes:
                 "--data-binary @FILE instead"
             )
         return decode_text(data).encode()
-    if b"\0" in data[:4]:
-        for beginning, encoding in _UTF16:
-            if beginning.match(data, 0, _MAX_SEARCHED_BYTES):
-                return data.decode(encoding).encode()
     return data
+
+
+def is_unmarked_utf16(data: bytes) -> bool:
+    """Return whether the data starts like JSON in UTF-16 without a byte-order mark, which is rejected by name."""
+    return _UNMARKED_UTF16.match(data) is not None
 
 
 def _lone_surrogates(data: bytes) -> list[tuple[int, int]]:
@@ -142,6 +139,8 @@ def describe_json_error(data: bytes, error: Exception) -> str:
     """Explain why a parser rejected ``data`` with ``error``, including the byte position, counted from 1."""
     if data.startswith(_MARKS):
         return "it begins with a byte-order mark: save it as UTF-8 without one"
+    if is_unmarked_utf16(data):
+        return UNMARKED_UTF16
     try:
         data.decode()
     except UnicodeDecodeError as wrong:

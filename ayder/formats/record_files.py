@@ -7,14 +7,13 @@ without LF is a valid record, so a file is reinterpreted or rejected only when i
 from __future__ import annotations
 
 import re
-from codecs import BOM_UTF16_BE, BOM_UTF16_LE
 from typing import Final
 
 import msgspec
 
 from ayder.formats.json_documents import InvalidJson, array_elements, joined_objects
-from ayder.formats.lenient_json import as_utf8
-from ayder.formats.text_encoding import line_and_byte
+from ayder.formats.lenient_json import as_utf8, is_unmarked_utf16
+from ayder.formats.text_encoding import UNMARKED_UTF16, line_and_byte
 from ayder.model.work_meter import UNMETERED, WorkMeter
 
 COMPRESSED_MAGIC: Final = (b"\x1f\x8b\x08", b"\x28\xb5\x2f\xfd")
@@ -35,12 +34,12 @@ class InvalidFile(ValueError):
 
 
 def normalised(data: bytes, meter: WorkMeter = UNMETERED) -> bytes:
-    """Strip a byte-order mark, and convert UTF-16 to UTF-8. May raise ``InvalidFile``.
+    """Convert text with a byte-order mark to UTF-8 without one. May raise ``InvalidFile``.
 
     In JSON without any LF, each CR becomes LF. Other text keeps its CRs, which formats such as HL7 use within a record.
     """
-    if data.startswith((BOM_UTF16_LE, BOM_UTF16_BE)) and not _is_utf16(data):
-        return data
+    if is_unmarked_utf16(data):
+        raise InvalidFile(f"the input is a text file, but {UNMARKED_UTF16}")
     try:
         text = as_utf8(data)
     except ValueError as error:
@@ -50,23 +49,6 @@ def normalised(data: bytes, meter: WorkMeter = UNMETERED) -> bytes:
     if text is not data:
         meter.allocate(len(text))
     return text
-
-
-def _is_utf16(body: bytes) -> bool:
-    """Return whether a body that starts with a UTF-16 byte-order mark really is UTF-16 text, rather than binary data.
-
-    It is if its first zero byte is half of a printable or whitespace ASCII character.
-    """
-    zero = body.find(b"\0", 2)
-    if zero < 0:
-        return body[2:3] in (b"{", b"[")  # curl -d truncates UTF-16 JSON at the first zero byte
-    is_little = body.startswith(BOM_UTF16_LE)
-    character = body[zero - 1 : zero] if is_little else body[zero + 1 : zero + 2]
-    if zero % 2 != is_little:  # an ASCII character has its zero at an odd offset in little-endian, and an even one otherwise
-        return False
-    if zero <= 3 and character == b"\n":  # the "mark" may be a two-byte binary record, so require a second UTF-16 character
-        return body[zero + 2 : zero + 3] == b"\0"
-    return character.isspace() or (character.isascii() and character > b" ")
 
 
 def lines_start_with_objects(text: bytes, line_feeds: int) -> bool:

@@ -1,20 +1,15 @@
 r"""Takes a record's key from a field of its JSON value. This also works for CSV columns, once rows are converted to JSON.
 
-A dot in a path such as ``a.b.c`` may separate two names, or be part of one. The first of these readings that gives a key is used:
+A path such as ``a.b.c`` is read as in a query (``streams/fields/expressions.py``). Each segment is a name or an array index, and
+``\.`` is a dot within a name. If there is no such field, each level takes the longest name that it has.
 
-1. At each level, all the rest of the path is one name, or else its first segment is. This comes first, because a record's key
-   must not change between releases.
-2. Each segment is a name or an array index, and ``\.`` is a dot within a name. If there is no such field, each level takes
-   the longest name that it has.
-
-The second is that of a query (``streams/fields/expressions.py``). Unlike a query, this module decodes only the objects and
-arrays on the path, so a number keeps its spelling, and invalid text in another field does no harm.
+Unlike a query, this module decodes only the objects and arrays on the path, so a number keeps its spelling, and
+invalid text in another field does no harm.
 """
 
 from __future__ import annotations
 
 import re
-from collections.abc import Callable
 from contextlib import suppress
 from itertools import islice
 from typing import Final
@@ -42,14 +37,11 @@ def key_from_field(value: bytes, field: str, meter: WorkMeter = UNMETERED) -> by
     A string gives its text, and a number or boolean its JSON form. Anything else, or an empty string, raises ``ValueError``.
     """
     try:
-        return _key(_find_by_whole_name, value, field, meter)
+        return _key(value, field, meter)
     except ValueError:
         meter.spend(10 + len(value) // 4)
         if (repaired := _repaired(value)) is not value:
             return key_from_field(repaired, field, meter)
-        if "." in field and value.lstrip().startswith(b"{"):
-            with suppress(ValueError):
-                return _key(_find_like_query, value, field, meter)
         raise
 
 
@@ -61,9 +53,9 @@ def _repaired(value: bytes) -> bytes:
     return value
 
 
-def _key(find: Callable[[bytes, str, WorkMeter], bytes], record: bytes, field: str, meter: WorkMeter) -> bytes:
+def _key(record: bytes, field: str, meter: WorkMeter) -> bytes:
     try:
-        value = find(record, field, meter)
+        value = _find(record, field, meter)
         key = _decode_string(value).encode() if value.startswith(b'"') else value
     except _NOT_JSON:
         raise ValueError(f"it is not a JSON object with the field {field!r}") from None
@@ -74,49 +66,36 @@ def _key(find: Callable[[bytes, str, WorkMeter], bytes], record: bytes, field: s
     return key
 
 
-def _find_by_whole_name(value: bytes, field: str, meter: WorkMeter) -> bytes:
-    rest = field
-    while rest:
-        meter.spend(3 + len(value) // 20)  # estimated microseconds of parsing
-        fields = _decode_object(value)
-        if rest in fields:
-            return bytes(fields[rest])
-        name, _, rest = rest.partition(".")
-        if name not in fields:
-            known = ", ".join(known_name[:40] for known_name in islice(fields, _SHOWN_FIELDS))
-            raise ValueError(f"it has no field {field!r} (found: {known or 'none'})")
-        value = bytes(fields[name])
-    return value
-
-
-def _find_like_query(value: bytes, field: str, meter: WorkMeter) -> bytes:
-    try:
-        return _follow(value, field, meter, max_segments=1)
-    except (ValueError, msgspec.ValidationError):  # the latter if the path leads through a scalar
-        return _follow(value, field, meter, max_segments=_MAX_SEGMENTS_IN_NAME)
+def _find(value: bytes, field: str, meter: WorkMeter) -> bytes:
+    if "." in field:
+        with suppress(ValueError, msgspec.ValidationError):  # the latter if the path leads through a scalar
+            return _follow(value, field, meter, max_segments=1)
+    return _follow(value, field, meter, max_segments=_MAX_SEGMENTS_IN_NAME)
 
 
 def _follow(value: bytes, field: str, meter: WorkMeter, *, max_segments: int) -> bytes:
     """Follow a path, taking at each level the longest name of up to ``max_segments``. Raises ``ValueError`` if there is none."""
-    segments = [segment.replace("\\.", ".") for segment in _UNESCAPED_DOT.split(field)]
+    segments = [segment.replace("\\.", ".") for segment in _UNESCAPED_DOT.split(field)] if "." in field else [field]
+    record = value
     while segments:
-        meter.spend(3 + len(segments) + len(value) // 20)
-        if value.startswith(b"["):
-            value = _array_item(value, segments.pop(0))
+        meter.spend(2 + len(segments) + len(value) // 20)  # estimated microseconds of parsing
+        if value is not record and value.startswith(b"["):
+            value = _array_item(value, segments.pop(0), field)
             continue
         fields = _decode_object(value)
         for count in range(min(max_segments, len(segments)), 0, -1):
             if (name := ".".join(segments[:count])) in fields:
                 break
         else:
-            raise ValueError("no such field")
+            known = ", ".join(known_name[:40] for known_name in islice(fields, _SHOWN_FIELDS))
+            raise ValueError(f"it has no field {field!r} (found: {known or 'none'})")
         value = bytes(fields[name])
         del segments[:count]
     return value
 
 
-def _array_item(array: bytes, segment: str) -> bytes:
+def _array_item(array: bytes, segment: str, field: str) -> bytes:
     if _ARRAY_INDEX.fullmatch(segment) and len(array) <= _MAX_ARRAY_BYTES:
         with suppress(IndexError):
             return bytes(_decode_array(array)[int(segment)])
-    raise ValueError("no such item")
+    raise ValueError(f"it has no field {field!r}")

@@ -18,6 +18,7 @@ _OTHER_FILES: Final = (
     (b"\x1f\x8b", "compressed with gzip"),
 )
 """Magic numbers of common binary files, with a description for error messages."""
+UNMARKED_UTF16: Final = "it looks like UTF-16 without a byte-order mark: save it as UTF-8"
 
 
 def line_and_byte(text: bytes, at: int) -> tuple[int, int]:
@@ -42,5 +43,5 @@ def decode_text(data: bytes) -> str:
         line, column = line_and_byte(data, at)
         raise ValueError(f"line {line}, byte {column} (0x{data[at]:02x}) is not UTF-8: save the file as UTF-8") from None
     if "\0" in text[:4]:
-        raise ValueError("it looks like UTF-16 without a byte-order mark: save it as UTF-8")
+        raise ValueError(UNMARKED_UTF16)
     return text

@@ -41,7 +41,7 @@ def imported(rows: list[list[Any]], decimals: Any = None, **dialect: Any) -> tup
 
 @pytest.mark.sampled
 @pytest.mark.parametrize("delimiter", ",;\t|")
-def test_a_quoted_list_stays_text_or_is_reported(delimiter: str) -> None:
+def test_a_quoted_list_stays_text_or_is_rejected(delimiter: str) -> None:
     rng, outcomes = random.Random(1), set()
     dialect = {"delimiter": delimiter, "quoting": csv.QUOTE_NONNUMERIC}
     for _ in range(100):
@@ -49,15 +49,13 @@ def test_a_quoted_list_stays_text_or_is_reported(delimiter: str) -> None:
         rows: list[list[Any]] = [["a", "b", "c"], [356, 2, 1], [*lists, rng.choice([1, 1.5])]]
         assert list(imported(rows, "json", **dialect)[0][1].values()) == rows[2]
         try:
-            records, warnings = imported(rows, **dialect)
+            records, _ = imported(rows, **dialect)
         except ValueError as error:
             outcomes.add("asked" if "--decimal" in str(error) else str(error))
             continue
-        for name, cell in zip("ab", lists, strict=True):
-            is_kept = records[1][name] == cell
-            assert is_kept != (f"column {name!r}: {cell!r} is read as the number" in warnings)
-            outcomes.add("kept" if is_kept else "warned")
-    assert outcomes == {"asked", "kept", "warned"}
+        assert [records[1]["a"], records[1]["b"]] == lists
+        outcomes.add("kept")
+    assert outcomes == {"asked", "kept"}
 
 
 def test_an_evident_or_confirmed_decimal_comma_gets_no_warning() -> None:
@@ -118,6 +116,41 @@ def test_blank_lines_are_skipped_and_a_comment_is_reported_with_its_line(layout:
 def test_a_malformed_document_is_not_stored_line_by_line(body: bytes) -> None:
     with pytest.raises(AyderError, match="line 2"):
         split_lines(body, 100, b"application/json")
+    with pytest.raises(InvalidFile, match="line 2"):
+        list(checked_in_pieces(body, random.Random(0)))
+
+
+def checked_in_pieces(body, rng):
+    """Yield the lines that the command line would store, if they arrived a few at a time."""
+    check = LineCheck(lambda _warning: None, is_declared=False)
+    lines = body.split(b"\n")
+    while lines:
+        count = rng.randint(1, 3)
+        yield from filter(None, check.checked(lines[:count], is_last=False))
+        del lines[:count]
+    yield from filter(None, check.checked([], is_last=True))
+
+
+@pytest.mark.parametrize("before", ["// exported", "```json", "Monday", '{"id":0}\n# next'])
+@pytest.mark.parametrize("layout", [*LAYOUTS[1:], '[{"a":1},\n{"a":2}]', "[\n1,\n2\n]"], ids=range(5))
+def test_no_line_of_a_document_is_stored_however_slowly_it_arrives(before, layout):
+    body = f"{before}\n{layout}\n".encode()
+    for seed in range(5):
+        stored = []
+        with pytest.raises(InvalidFile):
+            stored.extend(checked_in_pieces(body, random.Random(seed)))
+        assert set(stored) <= set(before.encode().splitlines())
+    for content_type in [b"application/json"] if before == "Monday" else [*DECLARED, b"", b"text/plain"]:
+        with pytest.raises(AyderError):
+            split_lines(body, 100, content_type)
+
+
+def test_a_log_is_stored_whole_however_slowly_it_arrives():
+    rng = random.Random(3)
+    others = [b'{"level":', b'{"cut":"o', b"#0 main()", b"[INFO] up", b"[1, 2]", b"  ", b"\tat Shop.pay"]
+    for _ in range(100):
+        lines = [line for _ in range(4) for line in (b'{"a":1}', rng.choice(others))]
+        assert list(checked_in_pieces(b"\n".join(lines), rng)) == [line for line in lines if line.strip()]
 
 
 @pytest.mark.sampled

@@ -14,10 +14,16 @@ from tests.support.drawn import drawn
 
 
 @pytest.mark.sampled
-@pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig", "utf-16", "utf-16-le", "utf-16-be", "utf-32"])
+@pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig", "utf-16", "utf-32"])
 @pytest.mark.parametrize("text", ['{"a":"ü😀"}', '\r\n [\r\n {"a":1}]', "{}"])
 def test_json_in_every_encoding(text: str, encoding: str) -> None:
     assert as_utf8(text.encode(encoding)) == text.encode()
+
+
+@pytest.mark.parametrize("encoding", ["utf-16-le", "utf-16-be"])
+@pytest.mark.parametrize("text", ['{"a":"ü"}', '\r\n [\r\n {"a":1}]', "{}"])
+def test_utf16_without_a_mark_is_named_as_the_cause(text: str, encoding: str) -> None:
+    assert "UTF-16 without" in describe_json_error(text.encode(encoding), ValueError())
 
 
 @pytest.mark.parametrize(

@@ -1,4 +1,4 @@
-"""A key field is found wherever a query finds it, and gives the key that it gave in release 0.11.0."""
+"""A key field is found wherever a query finds it."""
 
 import json
 import random
@@ -21,42 +21,35 @@ def random_value(chance, depth):
     return chance.choice([None, float("nan"), "\ud83d", chance.randrange(1000), f"k{chance.randrange(1000)}"])
 
 
-def as_in_earlier_releases(value, path):
-    if not isinstance(value, dict):
-        return None
-    name, _, rest = path.partition(".")
-    return value[path] if path in value else as_in_earlier_releases(value.get(name), rest)
-
-
 @pytest.mark.sampled
 @pytest.mark.parametrize("seed", range(10))
-def test_the_earlier_key_comes_first_and_then_that_of_a_query(seed):
+def test_the_key_is_the_field_that_a_query_finds(seed):
     chance = random.Random(seed)
-    found_only_by_queries = 0
+    found = 0
     for _ in range(30):
         stored = json.dumps({name: random_value(chance, 2) for name in chance.sample(NAMES, 4)}).encode()
         record = JsonCodec(Decode()).decode(stored)
         for _ in range(20):
             path = ".".join(chance.choices([*NAMES, "1", r"a\.b"], k=chance.randint(1, 3)))
-            earlier, queried = as_in_earlier_releases(record, path), getter(path)(record)
-            expected = [str(value).encode() for value in (earlier, queried) if isinstance(value, str | int)]
-            if expected:
-                assert key_from_field(stored, path) == expected[0], (stored, path)
-                found_only_by_queries += earlier is None
+            queried = getter(path)(record)
+            if isinstance(queried, str | int):
+                assert key_from_field(stored, path) == str(queried).encode(), (stored, path)
+                found += 1
             else:
                 with pytest.raises(ValueError, match="field"):
                     key_from_field(stored, path)
-    assert found_only_by_queries
+    assert found
 
 
 @pytest.mark.parametrize(
     ("value", "path", "key"),
     [
-        (b'{"a":{"b":1},"a.b":2}', "a.b", b"2"),
-        (b'{"a":{"b":1},"a.b":2,"c":NaN}', "a.b", b"2"),
+        (b'{"a":{"b":1},"a.b":2}', "a.b", b"1"),
+        (b'{"a":{"b":1},"a.b":2}', r"a\.b", b"2"),
+        (b'{"a":{"b":1},"a.b":2,"c":NaN}', "a.b", b"1"),
         (b'{"a":[{"b":1.50e1}],"c":"\xe9"}', "a.0.b", b"1.50e1"),
         (b'\xef\xbb\xbf{"a":true}', "a", b"true"),
-        (b'{"a":1}', "a.", b"1"),
+        (b'{"No.":1}', "No.", b"1"),
     ],
 )
 def test_examples(value, path, key):

@@ -59,7 +59,7 @@ def test_documents_are_split_into_the_values_that_were_written(values, indent, b
 @given(
     JSON_VALUES,
     st.sampled_from(["NaN", "Infinity", "-Infinity"]),
-    st.sampled_from(["utf-8", "utf-8-sig", "utf-16", "utf-16-le", "utf-16-be", "utf-32"]),
+    st.sampled_from(["utf-8", "utf-8-sig", "utf-16", "utf-32"]),
     st.booleans(),
 )
 def test_only_numbers_that_are_not_finite_are_replaced(value, constant, encoding, ensure_ascii):

@@ -17,7 +17,7 @@ from typing import Final
 
 from ayder.formats.json_documents import is_unfinished, without_surrogates
 from ayder.formats.record_files import InvalidFile, check_utf8, json_values, lines_start_with_objects, unquoted
-from ayder.formats.stray_lines import find_document, find_stray_line, may_have_comment, starts_like_json
+from ayder.formats.stray_lines import STARTS_DOCUMENT, DocumentFinder, find_stray_line, may_have_comment, starts_like_json
 
 _READ_BYTES: Final = 1 << 18
 _READ_AHEAD_BYTES: Final = 8 << 20
@@ -30,40 +30,75 @@ _BYTES_PER_EXTRA_S: Final = 1 << 20
 _ARRAY_WAIT_S: Final = 5.0
 """Maximum time, in seconds, that a program such as ``sqlite3`` or ``ssh`` may take to exit after printing a one-line array."""
 _ARRAY_LINE: Final = re.compile(rb"(?:\xef\xbb\xbf)?\s*+\[\s*+\{[^\n]*\]\s*+")
+_HEAD_BYTES: Final = 16 << 10
+_MAX_HELD_LINES: Final = 1000
 
 
 class LineCheck:
-    """Reports the first line of JSON input that is not a record: as an error if ``is_declared``, and otherwise to ``warn``."""
+    """Checks input that is split into lines, in whatever pieces it arrives.
+
+    A JSON document is an error. So is any other stray line if ``is_declared``; otherwise the first goes to ``warn``.
+    """
 
     def __init__(self, warn: Callable[[str], object], *, is_declared: bool) -> None:
         self._warn = warn
         self._is_declared = is_declared
-        self._has_warned = False
-        self._next_line = 1
+        self._finder = DocumentFinder()
+        self._head = b""
+        """The beginning of the input, which decides whether it is JSON."""
+        self._held: list[bytes] = []
+        """The lines from the finder's open line on. They may be the start of a document, so they must not be stored yet."""
+        self._released = 0
+        self._stray = ""
+        """The description of the first stray line."""
 
-    def check(self, lines: list[bytes]) -> None:
-        """Examine the next lines of the input, including the empty ones. May raise ``InvalidFile``."""
-        first_line = self._next_line
-        text = b"\n".join(lines).rstrip()
-        self._next_line += len(lines)
-        if self._has_warned or not (self._is_declared or starts_like_json(text)):
+    def checked(self, lines: list[bytes], *, is_last: bool) -> list[bytes]:
+        """Take the next lines, including the empty ones, and return those that can be stored. May raise ``InvalidFile``.
+
+        In JSON input, a line of spaces is returned as an empty one.
+        """
+        text = b"\n".join(lines)
+        if lines and len(self._head) < _HEAD_BYTES:
+            self._head += text[:_HEAD_BYTES] + b"\n"
+        text = text.rstrip(b"\r\n")
+        if not self._held and lines_start_with_objects(text, text.count(b"\n")) and not may_have_comment(text):
+            self._finder.skip(len(lines))
+            self._released += len(lines)
+            return lines
+
+        document = self._finder.find(lines)
+        lines = self._held + lines
+        if document is not None:
+            raise self._document_error(lines, document)
+        open_at = self._finder.open_at
+        count = len(lines) if is_last or open_at is None else max(open_at - self._released, len(lines) - _MAX_HELD_LINES)
+        self._held = lines[count:]
+        lines = lines[:count]
+        if self._is_declared or starts_like_json(self._head):
+            self._report_stray_line(lines)
+            lines = [line if line.strip() else b"" for line in lines]
+        self._released += count
+        return lines
+
+    def _first_stray_line(self, lines: list[bytes]) -> str:
+        stray = find_stray_line(lines)
+        return "" if stray is None else f"line {self._released + stray.position + 1} {stray.problem}"
+
+    def _document_error(self, lines: list[bytes], position: int) -> InvalidFile:
+        start = f"line {position + 1} {STARTS_DOCUMENT}"
+        stray = self._stray or self._first_stray_line(lines)
+        if not stray or stray.endswith(STARTS_DOCUMENT):
+            return InvalidFile(start)
+        return InvalidFile(f"{stray}, so the document that starts in line {position + 1} cannot be read")
+
+    def _report_stray_line(self, lines: list[bytes]) -> None:
+        if self._stray:
             return
-        if lines_start_with_objects(text, text.count(b"\n")) and not may_have_comment(text):
-            return
-        if stray := find_stray_line(lines):
-            problem = f"line {first_line + stray.position} {stray.problem}"
-            if self._is_declared:
-                raise InvalidFile(problem)
-            self._has_warned = True
-            self._warn(f"{problem}; every line is stored as a record, as with --lines")
-
-
-def require_no_document(text: bytes, lines: list[bytes]) -> None:
-    """Raise ``InvalidFile`` if a whole input that is not valid JSON has an indented value, as the API does."""
-    if lines_start_with_objects(text.rstrip(), text.rstrip().count(b"\n")) and not may_have_comment(text.rstrip()):
-        return
-    if b'":' in text and (stray := find_stray_line(lines)) and find_document(lines, splits_arrays=True) is not None:
-        raise InvalidFile(f"line {stray.position + 1} {stray.problem}")
+        self._stray = self._first_stray_line(lines)
+        if self._stray and self._is_declared:
+            raise InvalidFile(self._stray)
+        if self._stray:
+            self._warn(f"{self._stray}; it is stored as a record")
 
 
 def read_ahead(descriptor: int, beginning: bytes = b"") -> tuple[bytes, bool]:
@@ -79,7 +114,7 @@ def read_ahead(descriptor: int, beginning: bytes = b"") -> tuple[bytes, bool]:
         if not (received := _read_into(data, descriptor)):
             return bytes(data), True
         ends_first_line = deadline is None and b"\n" in received and not data.isspace()
-        if ends_first_line and not _may_be_utf16(bytes(data[:256])):
+        if ends_first_line and not data.startswith((BOM_UTF16_LE, BOM_UTF16_BE)):
             deadline = time.monotonic() + _READ_AHEAD_S
             limit = len(data) + _READ_AHEAD_BYTES
             # An array on one line is a single record if more lines follow. If the input ends, each element is a record.
@@ -87,13 +122,6 @@ def read_ahead(descriptor: int, beginning: bytes = b"") -> tuple[bytes, bool]:
                 has_input(descriptor, _ARRAY_WAIT_S)
                 deadline = time.monotonic() + _READ_AHEAD_S
     return bytes(data), False
-
-
-def _may_be_utf16(beginning: bytes) -> bool:
-    if beginning.startswith((BOM_UTF16_LE, BOM_UTF16_BE)):
-        return b"\0" in beginning
-    # Without a byte-order mark, only JSON is recognised. Its first two characters are ASCII, so each has one zero byte.
-    return beginning[:4].count(0) == 2 and beginning.replace(b"\0", b"").lstrip().startswith((b"{", b"["))
 
 
 def begins_document(beginning: bytes) -> bool:

@@ -24,15 +24,24 @@ def test_redriven_copies_are_left_out(cli, flags):
 
 
 @pytest.mark.sampled
-@pytest.mark.parametrize(
-    ("count", "flags", "is_split"), [(3, (), False), (8, (), True), (2, (), True), (8, ("--repartition",), False)]
-)
-def test_a_copy_that_splits_keys_warns(cli, count, flags, is_split):
+@pytest.mark.parametrize("count", [2, 3, 8])
+@pytest.mark.parametrize("flags", [(), ("--repartition",), ("--once", "copy")])
+def test_later_records_go_to_the_partition_of_their_keys_copies(cli, count, flags):
     source, copy = f"keys.source{count}{len(flags)}", f"keys.target{count}{len(flags)}"
     cli("topic", "new", source, "-p", "3")
     cli("topic", "new", copy, "-p", str(count))
     cli("produce", source, "-K", ":", stdin=KEYED)
-    result = cli("produce", copy, "--json", *flags, stdin=cli("consume", source, "-o", "json").out)
-    assert result.code == 0 and result.err.count("--repartition") == is_split
+    assert cli("produce", copy, "--json", *flags, stdin=cli("consume", source, "-o", "json").out).code == 0
+    assert len(places(cli, copy)) == 8
     cli("produce", copy, "-K", ":", stdin=KEYED)
-    assert (len(places(cli, copy)) > 8) == is_split
+    assert len(places(cli, copy)) == 8
+
+
+@pytest.mark.parametrize(("kind", "flags"), [("-p", ("--keep-partitions",)), ("--priorities", ())])
+def test_keyed_records_keep_their_partition_on_request_or_as_their_priority(cli, kind, flags):
+    source, copy = f"kept.source{len(flags)}", f"kept.target{len(flags)}"
+    cli("topic", "new", source, "-p", "3")
+    cli("topic", "new", copy, kind, "3")
+    cli("produce", source, "-p", "2", "-K", ":", stdin=KEYED)
+    cli("produce", copy, "--json", *flags, stdin=cli("consume", source, "-o", "json").out)
+    assert places(cli, copy) == places(cli, source)

@@ -138,7 +138,7 @@ GEOJSON = '{"type":"FeatureCollection","features":[\n{"id":1},\n{"id":2}]}'
 
 @pytest.mark.sampled
 @pytest.mark.parametrize("is_long", [False, True], ids=["short", "beyond the read-ahead"])
-@pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig", "utf-16", "utf-16-be"])
+@pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig", "utf-16"])
 @pytest.mark.parametrize("end", ["\n", "\r\n", "\r"])
 @pytest.mark.parametrize(
     ("text", "count"),
@@ -201,6 +201,8 @@ ODD = [
     b'{"a":[',
     b'{"a":1}]}',
     b"]",
+    b"\0{\0}",
+    b"```",
 ]
 
 

@@ -29,7 +29,15 @@ from ayder.formats.csv_rows import csv_objects
 from ayder.formats.lenient_json import describe_json_error
 from ayder.formats.record_files import InvalidFile, check_utf8, json_values, lines_start_with_objects, normalised, unquoted
 from ayder.formats.record_keys import key_from_field
-from ayder.formats.stray_lines import find_document, find_stray_line, has_comment, may_have_comment, starts_like_json
+from ayder.formats.stray_lines import (
+    STARTS_DOCUMENT,
+    DocumentFinder,
+    StrayLine,
+    find_stray_line,
+    has_comment,
+    may_have_comment,
+    starts_like_json,
+)
 from ayder.http.parsing.large_json import decode_in_steps
 from ayder.http.parsing.params import check_depth, refused_field
 from ayder.http.parsing.records import JsonRecord, TypedRecord, typed_record
@@ -189,21 +197,22 @@ def _split_text(body: bytes, max_records: int, content_type: bytes, meter: WorkM
 
 
 def _json_lines(text: bytes, max_records: int, content_type: bytes, meter: WorkMeter) -> Lines:
-    """Split JSON into lines, and warn of one that may not be a record. A body that is declared as JSON must not be a document."""
-    is_declared_json = b"json" in content_type
-    lines = _record_lines(text, max_records, meter, skips_blank=is_declared_json)
+    """Split JSON into lines, and warn of one that may not be a record. Reject a document, whose lines are not records."""
+    is_declared = b"json" in content_type
+    lines = _record_lines(text, max_records, meter, skips_blank=True)
     stray = find_stray_line(lines, meter)
+    document = DocumentFinder(is_declared=is_declared, splits_arrays=content_type == JSON).find(lines, meter)
     if stray is None:
-        return _line_values(lines)
+        if document is None:
+            return _line_values(lines)
+        stray = StrayLine(document, STARTS_DOCUMENT)
     number = _line_number(text, lines, stray.position)
     problem = f"line {number} {stray.problem}"
-
-    document = find_document(lines, meter, splits_arrays=content_type == JSON) if is_declared_json else None
-    if document is not None:
-        if document != stray.position:
-            problem += f", so the document that starts in line {_line_number(text, lines, document)} cannot be read"
-        raise _invalid_body(InvalidFile(problem, number))
-    return _line_values(lines)._replace(warning=f"{problem}; every line was stored as a record")
+    if document is None:
+        return _line_values(lines)._replace(warning=f"{problem}; every line was stored as a record")
+    if document != stray.position:
+        problem += f", so the document that starts in line {_line_number(text, lines, document)} cannot be read"
+    raise _invalid_body(InvalidFile(problem, number))
 
 
 def _record_lines(text: bytes, max_records: int, meter: WorkMeter, *, skips_blank: bool) -> list[bytes]:
