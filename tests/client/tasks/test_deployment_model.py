@@ -36,6 +36,8 @@ SAFE_CHANGES = ["keyword", "default", "versioned step"]
 UNSAFE_CHANGES = ["new step", "argument", "other task", "nested"]
 REPEATS_A_WAIT = 410
 """A seed with which a wait's outcome expires, and the wait then ends differently."""
+REDRIVES_AFTER_A_REFUND = 8
+"""A seed with which an order is redriven after a refund that is not declared."""
 
 
 class Release:
@@ -283,6 +285,6 @@ def test_the_model_with_skipped_weeks(node_that_skips, monkeypatch, caplog, seed
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("seed", [*range(6), *map(in_soak, range(6, 200))])
+@pytest.mark.parametrize("seed", [*range(6), REDRIVES_AFTER_A_REFUND, *map(in_soak, range(9, 200))])
 def test_the_model(ayder_node, monkeypatch, caplog, seed):
     run_model(ayder_node, monkeypatch, partial(OrderWorld, seed=seed, log=caplog), steps=900)
