@@ -3,7 +3,7 @@
 A key is usually in one partition, but it moves when partitions are added. Only the node knows when each record was stored, so
 ``KeyReader`` lets it merge the partitions, and follows the cursor of the whole topic from page to page.
 
-Such a read cannot start at an offset in each partition. It then starts earlier, and leaves out the records before those offsets.
+Such a read cannot start at an offset in each partition, or select partitions. It then reads more, and leaves out the surplus.
 """
 
 from __future__ import annotations
@@ -58,7 +58,7 @@ def check_partition_options(topic: str, options: Options, *, own_partition: bool
 
 
 class KeyReader(Follower):
-    """Fetches the records that ``key_filter`` selects, one page at a time. It has a key, and ``options`` name no partition."""
+    """Fetches the records that ``key_filter`` selects, one page at a time, from all partitions or several. It has a key."""
 
     def __init__(self, policy: RetryPolicy, topic: str, key_filter: Filter, options: Options) -> None:
         self._following = Following(policy, options.idle_timeout, follow=options.follow)
@@ -103,6 +103,10 @@ class KeyReader(Follower):
         start = self._options.start or "earliest"
         if self._filter.has_own_partition:
             return (yield from self._page({"offset" if start.isdecimal() else "from": start}))
+        if self._options.partitions is not None:
+            existing = {partition["partition"] for partition in (yield from self._partitions())}
+            if not existing.issuperset(self._options.partitions):
+                return self._read_partitions(self._options.partitions)  # which raises the node's error
         if start.isdecimal():
             return (yield from self._from_offset(int(start)))
         if start.startswith("tail:") and start.removeprefix("tail:").isdecimal():
@@ -123,7 +127,7 @@ class KeyReader(Follower):
         """Begin at the same offset in each partition."""
         partitions = yield from self._partitions()
         if any(offset < partition["log_start_offset"] for partition in partitions):
-            return self._read_partitions(None)  # which raises the node's error
+            return self._read_partitions(self._options.partitions)  # which raises the node's error
         if offset and not self.follows:  # a key in one partition needs no merge, and so no search of its earlier records
             reply = yield from self._request({"from": "last:1"})
             numbers = {record.partition for record in self._records(reply)}
@@ -135,7 +139,7 @@ class KeyReader(Follower):
     def _from_tail(self, count: int) -> Plan[list[Record]]:
         """Begin at the last ``count`` records of all keys and partitions together. The node would count in each partition."""
         offsets = {partition["partition"]: partition["high_watermark"] for partition in (yield from self._partitions())}
-        tail = Reader(self._policy, self._topic, Record, Options(f"tail:{count}", False, count, None))
+        tail = Reader(self._policy, self._topic, Record, Options(f"tail:{count}", False, count, self._options.partitions))
         while (records := (yield from tail.next_page())) is not None:
             for record in records:
                 offsets[record.partition] = min(record.offset, offsets.get(record.partition, 0))
@@ -144,7 +148,10 @@ class KeyReader(Follower):
 
     def _partitions(self) -> Plan[Sequence[Mapping[str, int]]]:
         info = yield from self._following.execute(Call("GET", self._path, json_of, changes=False))
-        return list(info["partitions"])
+        return [partition for partition in info["partitions"] if self._is_selected(partition["partition"])]
+
+    def _is_selected(self, number: int) -> bool:
+        return self._options.partitions is None or number in self._options.partitions
 
     def _page(self, where: Mapping[str, object], wait_s: float = 0.0) -> Plan[list[Record]]:
         wanted = None if any(self._first_offsets.values()) else self._left
@@ -172,7 +179,8 @@ class KeyReader(Follower):
 
     def _records(self, reply: Reply) -> list[Record]:
         self._filter.require_bounds_applied("ayder-bounded" in reply.headers)
-        return records_of(self._topic, reply.body, Record, self._filter.matches_key)
+        records = records_of(self._topic, reply.body, Record, self._filter.matches_key)
+        return [record for record in records if self._is_selected(record.partition)]
 
     def _read_partitions(self, numbers: Sequence[int] | None) -> list[Record]:
         """Let a ``Reader`` start again in these partitions, or in all. Return an empty page."""

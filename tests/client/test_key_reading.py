@@ -5,7 +5,8 @@ from random import Random
 
 import pytest
 
-from ayder.client import Conflict, Invalid, Message, NotFound, filters
+from ayder.client import Conflict, Invalid, Message, NotFound, Record, filters
+from ayder.client.reading import Reader
 from ayder.client.requests.retry_policy import RetryPolicy
 
 T = 10**12
@@ -25,13 +26,17 @@ def calls(monkeypatch):
     return sent
 
 
+def read_each_partition(policy, topic, _filter, options):
+    return Reader(policy, topic, Record, options)
+
+
 def numbers(records):
     return [record.json() for record in records]
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("seed", range(2))
-def test_the_records_equal_those_of_a_read_of_each_partition(topic, seed):
+def test_the_records_equal_those_of_a_read_of_each_partition(topic, monkeypatch, seed):
     draw = Random(seed)
     topic.create(4)
     for first in range(0, 60, 10):
@@ -41,8 +46,11 @@ def test_the_records_equal_those_of_a_read_of_each_partition(topic, seed):
         start = draw.choice(["earliest", "latest", "last:1", "last:4", -7, -100, 0, 5, timedelta(hours=1)])
         options = {"key": "ann", "page_size": draw.choice([2, 2000])}
         options |= draw.choice([{}, {}, {"since": T + 2, "until": T + 7}])
+        options |= draw.choice([{}, {}, {"partition": [0, 3]}])
         found = numbers(topic.read(start, **options))
-        assert sorted(found) == sorted(numbers(topic.read(start, partition=range(4), **options))), (start, options)
+        with monkeypatch.context() as patch:
+            patch.setattr("ayder.client.topics.KeyReader", read_each_partition)
+            assert sorted(found) == sorted(numbers(topic.read(start, **options))), (start, options)
         assert numbers(topic.read(start, limit=3, **options)) == found[:3], (start, options)
 
 
@@ -58,6 +66,9 @@ def test_a_key_that_has_moved_is_read_in_the_order_of_storing(ayder, topic):
     for start, expected in starts.items():
         for options in ({}, {"page_size": 1}, {"page_size": 3, "follow": True, "limit": len(expected)}, {"idle_timeout": 0.01}):
             assert numbers(topic.read(start, key="ann", **options)) == list(expected), (start, options)
+    assert numbers(topic.read(key="ann", partition=range(5))) == list(range(8))
+    with pytest.raises(NotFound):
+        list(topic.read(key="ann", partition=[0, 5]))
 
 
 @pytest.mark.parametrize(

@@ -58,5 +58,9 @@ def check_client(topic, filters):
                 for record in everything
                 if matches(conditions, {"key": record.key.decode(), "headers": record.headers, "value": record.value})
             ]
-            assert list(topic.read(**where, **conditions)) == expected, (where, conditions)
-            assert list(topic.read(**where, **conditions, limit=2)) == expected[:2], (where, conditions)
+            found = list(topic.read(**where, **conditions))
+            assert list(topic.read(**where, **conditions, limit=2)) == found[:2], (where, conditions)
+            if "key" in conditions:  # its partitions are merged in the order of storing, which an unfiltered read does not show
+                found.sort(key=lambda record: record.partition)
+                expected.sort(key=lambda record: record.partition)
+            assert found == expected, (where, conditions)

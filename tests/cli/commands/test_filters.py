@@ -60,3 +60,15 @@ def test_a_key_is_read_between_two_points(cli, node):
     assert printed("--since", "1h") == "stray"
     assert cli("tail", "history", "-n", "1", "--key", "ann", "--own-partition", "--idle-timeout", "1ms").lines == ["8"]
     assert "history/records?key=ann&own_partition=1&end_offset=4" in printed("--own-partition", "--to", "4", "--curl")
+
+
+@pytest.mark.slow
+def test_a_key_that_has_moved_is_printed_in_the_order_of_storing(cli, node):
+    with Client(node, token="dev") as client:
+        topic = client.topic("moved")
+        topic.create(1)
+        topic.send("opened", key="ann", timestamp_ms=2000)
+        client.api("PUT", "/broker/topics/moved", {"partitions": 5})
+        assert topic.send("closed", key="ann", timestamp_ms=1000).partition != 0
+    for words in ([], ["--from", "last:1", "--to", "9"], ["--from", "-5"]):
+        assert cli("consume", "moved", "--key", "ann", *words).lines == ["opened", "closed"]

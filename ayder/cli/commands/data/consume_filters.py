@@ -3,11 +3,9 @@
 from __future__ import annotations
 
 import argparse
-import heapq
 import time
 from collections.abc import Iterator, Sequence
-from itertools import islice
-from operator import attrgetter
+from itertools import chain, islice
 from typing import Any
 
 from ayder.cli.exit_codes import UsageError
@@ -72,6 +70,17 @@ def last_before(node: Node, options: Options, ends: Offsets) -> Iterator[Sequenc
         end_offset = min(ends.get(number, 0), watermarks[number])
         return topic.read(options.start.word, partition=where, end_offset=end_offset, **conditions(options))
 
-    records = islice(heapq.merge(*map(read, numbers), key=attrgetter("timestamp_ms")), options.count)
+    def merged() -> Iterator[Record]:
+        readers = {number: read(number) for number in numbers}
+        firsts = {number: first for number, reader in readers.items() if (first := next(reader, None)) is not None}
+        if len(firsts) == 1:
+            ((number, first),) = firsts.items()
+            yield from chain([first], readers[number])
+        elif firsts:  # only a read of all the partitions together has the order of storing
+            for record in topic.read(partition=list(firsts), **conditions(options)):
+                if firsts[record.partition].offset <= record.offset < ends[record.partition]:
+                    yield record
+
+    records = islice(merged(), options.count)
     while page := list(islice(records, options.page_size)):
         yield page
