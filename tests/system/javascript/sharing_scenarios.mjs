@@ -271,8 +271,11 @@ export async function aHungHandlerLosesItsPartitionsAndJoinsAgainWhenItReturns()
   await fill(["a", "b", "c"]);
   const { promise: mayReturn, resolve: letReturn } = deferred();
   const hung = new Running({ handle: (record) => record.text() === "b" && mayReturn, handlerTimeoutMs: 100 });
-  await until(() => wasWarned("handlerTimeoutMs"));
+  await until(() => hung.seen.length === 1);
+  await sleep(200);
+  assert.ok(!wasWarned("handlerTimeoutMs"), "the only member has given up its partitions");
   assert.deepEqual(await new Running().stopAfter(2), ["b", "c"]);
+  assert.ok(wasWarned("handlerTimeoutMs"));
 
   await api("POST", `/broker/groups/${group}/reset`, { topic, to: "earliest" });
   letReturn();
