@@ -74,7 +74,7 @@ def test_line_splitting_matches_the_reference_implementation(parts: list[bytes])
         (b'"\\ud800"', [b'"\\ud800"']),
         (b"a\rb", [b"a\rb"]),
         (b"a\n\n", [b"a"]),
-        (b"\xff\xfe\n\x00", [b"\xff\xfe", b"\x00"]),
+        (b"\xff\xfd\n\x00", [b"\xff\xfd", b"\x00"]),
         (b"one", [b"one"]),
     ],
 )  # fmt: skip
