@@ -8,6 +8,7 @@ from pathlib import Path
 import pytest
 
 import ayder
+from ayder.model.commands import NEWEST_LEVEL
 from tests.support.releases import COMMITS, NEWEST
 from tests.system.docs.pages import DOCS, ROOT, text_of
 
@@ -37,7 +38,8 @@ def pages_about_today() -> list[Path]:
 
 
 def history_in(text: str) -> list[str]:
-    """Return the mentions of other releases. Sample output may show this release's version."""
+    """Return the mentions of other releases. Sample output may show this release's version, and a feature may need its level."""
+    text = re.sub(rf"feature\s+level\s+{NEWEST_LEVEL}\b", "", text)
     text = _FENCED_BLOCK.sub(lambda block: block[0].replace(ayder.__version__, ""), text)
     return [found[0] for found in HISTORY.finditer(text)]
 
