@@ -16,7 +16,6 @@ from functools import partial
 
 from ayder.model.commands import TopicSchema
 from ayder.schemas.avro.ambiguity import ambiguity_warning
-from ayder.schemas.avro.ambiguous_text import text_default_warnings
 from ayder.schemas.registry import SchemaRegistry
 from ayder.schemas.versions.history import MAX_WRITERS
 from ayder.schemas.versions.subjects import SchemaContent
@@ -28,8 +27,6 @@ async def version_warnings(registry: SchemaRegistry, name: str, content: SchemaC
     """Return the warnings about ``content`` as the next version of a schema."""
     warnings = await _outdated_producer_warnings(registry, name, content)
     warnings += await _stored_value_warnings(registry, name, content)
-    if content.type == "avro" and "decimal" in content.text:  # a default such as "0.00" does not mean zero
-        warnings += await in_worker(partial(text_default_warnings, content.text))
     return warnings
 
 
@@ -44,7 +41,7 @@ async def setting_warnings(registry: SchemaRegistry, old: TopicSchema | None, ne
     if writer.name != reader.name:
         return [f"stored records may keep the fields of schema {writer.name!r}, and cannot be decoded if it is deleted"]
 
-    changes = await value_changes(reader.content, [writer], tries_json=old.encoding == "json")
+    changes = await value_changes(reader.content, [writer], tries_json=old.encoding != "binary")
     warnings = [f"stored values may change when read with version {reader.version}: {change}" for change in changes]
     if _is_unframed_binary(old) and _is_unframed_binary(new):
         warnings += await _misreading_warnings(registry, reader.name, reader.content, in_use=[writer.version])
@@ -57,7 +54,7 @@ async def _stored_value_warnings(registry: SchemaRegistry, name: str, content: S
     if latest is None:
         return []
     earlier = await versions_to_try(partial(registry.find, name), latest, content)
-    is_used_as_json = any(setting.encoding == "json" for setting in registry.settings_using(name))
+    is_used_as_json = any(setting.encoding != "binary" for setting in registry.settings_using(name))
     changes = await value_changes(content, earlier, tries_json=is_used_as_json)
     return [f"stored values may change when read with this version: {change}" for change in changes]
 

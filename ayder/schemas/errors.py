@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import re
 from collections.abc import Iterable
+from decimal import Decimal
 from typing import Any, Final
 
 import attrs
@@ -46,6 +47,7 @@ _FRAME_BYTES: Final = 5
 _TRUNCATED: Final = re.compile(r"cannot read (\w+) from <.*>")
 """Matches fastavro's error for a truncated float, double or boolean, which ends with the ``repr`` of its input stream."""
 MAY_BE_FRAMED: Final = 'it may have Confluent framing, which needs "framing": "confluent"'
+_decode_exactly = msgspec.json.Decoder(float_hook=Decimal).decode
 
 
 class _ErrorAtPath(Exception):
@@ -126,17 +128,20 @@ def _count_parts(text: bytes) -> int:
     return len(text.translate(None, _OTHER_BYTES))  # deleting the other bytes counts all four kinds in one pass
 
 
-def json_of(text: str | bytes) -> Any:
+def json_of(text: str | bytes, *, exact: bool = False) -> Any:
     """Decode a JSON payload (``bytes``) or schema (``str``), or raise ``Undecodable``.
 
-    The limits on depth and value count apply only to payloads, because stored schemas must remain readable.
+    The limits on depth and value count apply only to payloads, because stored schemas must remain readable. With ``exact``,
+    fractions become ``Decimal`` instead of ``float``.
     """
     if isinstance(text, bytes):
         check_json_complexity(text)
         if nests_too_deeply(text):
             raise Undecodable(TOO_DEEP)
     try:
-        return msgspec.json.decode(text)
+        return _decode_exactly(text) if exact else msgspec.json.decode(text)
+    except ArithmeticError as error:
+        raise Undecodable("a number is out of range") from error
     except (msgspec.DecodeError, UnicodeDecodeError, RecursionError) as error:
         data = text if isinstance(text, bytes) else text.encode(errors="surrogatepass")
         raise Undecodable(f"not JSON: {with_line(describe_value_error(data, error), data)}") from error

@@ -1,7 +1,8 @@
-"""Converts Avro's JSON encoding to *base values*: the Python values that fastavro returns for the same data in binary.
+"""Converts Avro JSON or plain JSON to *base values*: the Python values that fastavro returns for the same data in binary.
 
 ``bytes`` and ``fixed`` become ``bytes``. A union value is written as ``null``, as ``{"branch": value}``, or as the bare
-value, in which case the branches are tried in order. See the Avro specification 1.12, "JSON Encoding".
+value, which takes the first branch that keeps it unchanged. See the Avro specification 1.12, "JSON Encoding". Plain JSON differs
+only in bytes and logical types (``encoder.py``). A schema's defaults are always Avro JSON.
 
 A ``JsonReader`` compiles its schema once, into a ``Read`` function for each type. The function for a record calls those for its
 fields, and so on. They run on the event loop, so they count their work and fail at a limit.
@@ -15,12 +16,15 @@ same pair, so that the same code can convert the values of both encodings.
 from __future__ import annotations
 
 import math
+import struct
 from collections.abc import Callable
+from decimal import Decimal
 from typing import Any, Final, NamedTuple
 
-from ayder.schemas.avro.logical_types import is_decimal
-from ayder.schemas.avro.names import branch_name, unqualified
-from ayder.schemas.errors import MAX_NODES, MAX_SCHEMA_BYTES, SchemaRefused, Undecodable, scaled_limit
+from ayder.schemas.avro.encoder import AMBIGUOUS_NAME, decodes_to, from_plain
+from ayder.schemas.avro.logical_types import DECIMAL_TEXT, MAY_BE_TEXT, is_decimal, logical_type
+from ayder.schemas.avro.names import branch_name, kind_of, unqualified
+from ayder.schemas.errors import MAX_NODES, MAX_SCHEMA_BYTES, SchemaRefused, Undecodable, json_of, scaled_limit
 
 Path = str | tuple["Path", str | int]
 """The location of a JSON value: a root name, or a parent path with a field name or index.
@@ -31,8 +35,6 @@ Read = Callable[[Any, Path], Any]
 """A function that converts a JSON value at a path to the value that fastavro would return, or raises ``_Mismatch``."""
 Tag = Callable[[list[Any], int], str | None]
 """A function that returns the name that marks values of a union's branch, or ``None``. See ``Resolution.tag``."""
-WrapBytes = Callable[[Any, str, Path], Any]
-"""A function that returns what to use in place of a valid ``bytes`` or ``fixed`` value, given its type, JSON string and path."""
 _INT: Final = range(-(1 << 31), 1 << 31)
 _LONG: Final = range(-(1 << 63), 1 << 63)
 _MAX_WORK: Final = 20_000
@@ -40,7 +42,7 @@ _MAX_WORK: Final = 20_000
 _SPARE_FIELDS: Final = 50_000
 """A value may read this many fields, plus one per payload byte. This limits unions, which reread fields for each branch."""
 _MAX_SHOWN_CHARACTERS: Final = 256
-_NUMBER_FOR_DECIMAL: Final = "; Avro JSON writes a decimal as its bytes, not its digits, so convert the value with /encode"
+_NUMBER_FOR_DECIMAL: Final = "; Avro JSON writes a decimal as its bytes. To send numbers, give the topic the encoding plain-json"
 _TOO_MANY_DEFAULTS: Final = f"more than {MAX_NODES} fields are missing, which is too many to fill with defaults"
 _NOT_FINITE: Final = {"NaN": math.nan, "Infinity": math.inf, "-Infinity": -math.inf}
 
@@ -53,12 +55,6 @@ class _Mismatch(Exception):
         self.path = path
         self.advice = advice
         """Follows the reason if the value is from a payload, and not a default."""
-
-
-class BranchName(str):
-    """The step in a ``Path`` from ``{"branch": value}`` to the value."""
-
-    __slots__ = ()
 
 
 def path_text(path: Path) -> str:
@@ -91,16 +87,21 @@ class JsonReader:
     """Reads JSON values according to one validated schema."""
 
     def __init__(
-        self, schema: Any, tag: Tag, *, apply_defaults: bool, strict: bool = True, wrap_bytes: WrapBytes | None = None
+        self,
+        schema: Any,
+        tag: Tag,
+        *,
+        apply_defaults: bool,
+        strict: bool = True,
+        is_plain: bool = False,
+        is_new_value: bool = False,
     ) -> None:
         """Build a reader for ``schema``.
 
         With ``apply_defaults``, missing fields take their defaults, and an invalid default raises ``SchemaRefused``. If
         ``strict`` is false, records may have unknown fields and may use a field's aliases in place of its name.
 
-        ``wrap_bytes`` is for callers that inspect a payload's strings instead of decoding it. Its result replaces each
-        ``bytes`` or ``fixed`` value. It is also called for those in defaults, but a default is not part of the payload, so a
-        field that takes its default is then returned as ``None``.
+        ``is_plain`` and ``is_new_value`` are as in ``ReadOptions``.
         """
         self._named: dict[str, Read] = {}
         """The read function of each named type so far, by full name.
@@ -108,7 +109,16 @@ class JsonReader:
         A record is added only after its fields are compiled. None of them can refer to it: validation rejects recursive types.
         """
         self._tag = tag
-        self._wrap_bytes = wrap_bytes
+        self._is_plain = is_plain
+        self._is_new_value = is_new_value
+        self._needs_exact_numbers = False
+        self._is_in_default = True
+        """Whether the value that is being read is from the schema. It is false only within ``read``."""
+        self._open_choices = 0
+        """Number of unions around the current value that are choosing among several branches."""
+        self._changed = 0
+        """Number of scalars within such unions that would be decoded as something else."""
+        self.path_of_text: str | None = None
         self._apply_defaults = apply_defaults
         self._is_strict = strict
 
@@ -131,10 +141,14 @@ class JsonReader:
         self._is_compiling = False
         self._default_costs.clear()
 
-    def read(self, value: Any, payload_bytes: int) -> Any:
-        """Convert a JSON value to what fastavro would return for it, or raise ``Undecodable`` with the path of the mismatch."""
+    def read(self, payload: bytes) -> Any:
+        """Convert JSON to what fastavro would return for it, or raise ``Undecodable`` with the path of the mismatch."""
+        value = json_of(payload, exact=self._needs_exact_numbers)
+        self._is_in_default = False
+        self._open_choices = 0
+        self.path_of_text = None
         try:
-            return self._read_whole(self._read, value, "$", payload_bytes)
+            return self._read_whole(self._read, value, "$", len(payload))
         except _Mismatch as error:
             raise Undecodable(error.reason + error.advice, path_text(error.path)) from None
 
@@ -157,7 +171,9 @@ class JsonReader:
 
     def _compile(self, schema: Any) -> Read:
         if schema == "bytes":
-            return self._bytes(schema, _binary)
+            return self._scalar(schema, _binary)
+        if schema in ("float", "double"):
+            return self._floating(schema)
         if isinstance(schema, str):
             return _PRIMITIVES.get(schema) or self._named[schema]
         if isinstance(schema, list):
@@ -168,9 +184,11 @@ class JsonReader:
             case "enum":
                 return self._define(schema, _enum(schema["symbols"]))
             case "fixed":
-                return self._define(schema, self._bytes(schema, _fixed(schema["size"])))
+                return self._define(schema, self._scalar(schema, _fixed(schema["size"])))
             case "bytes":
-                return self._bytes(schema, _binary)
+                return self._scalar(schema, _binary)
+            case "int" | "long" if logical_type(schema):
+                return self._scalar(schema, _PRIMITIVES[schema["type"]])
             case "array":
                 return self._array(self._compile(schema["items"]))
             case "map":
@@ -182,20 +200,47 @@ class JsonReader:
         self._named[schema["name"]] = read
         return read
 
-    def _bytes(self, schema: Any, read: Read) -> Read:
-        """Extend the read function of a ``bytes`` or ``fixed`` type with ``wrap_bytes``, and with advice about decimals."""
-        wrap = self._wrap_bytes
-        holds_decimal = is_decimal(schema)
-        if wrap is None and not holds_decimal:
-            return read
+    def _floating(self, kind: str) -> Read:
+        def read(value: Any, path: Path) -> float:
+            number = _floating(value, path)
+            if self._open_choices and not decodes_to(kind, value, value):
+                self._changed += 1
+            return number
 
-        def read_string(value: Any, path: Path) -> Any:
-            if holds_decimal and type(value) in (int, float):
+        return read
+
+    def _scalar(self, schema: Any, read: Read) -> Read:
+        """Extend the read function of bytes or of a logical type, which are written differently in the two kinds of JSON."""
+        holds_decimal = is_decimal(schema)
+        self._needs_exact_numbers |= holds_decimal and self._is_plain
+
+        def read_decimal(value: Any, path: Path) -> Any:
+            if type(value) in (int, float, Decimal):
                 raise _Mismatch("expected a string, got a number", path, _NUMBER_FOR_DECIMAL)
             data = read(value, path)
-            return data if wrap is None else wrap(schema, value, path)
+            is_checked = self._is_new_value and (self._is_compiling or not self._is_in_default)  # a stored default stays valid
+            if is_checked and (DECIMAL_TEXT if self._is_in_default else MAY_BE_TEXT).fullmatch(value):
+                self.path_of_text = self.path_of_text or path_text(path)
+            return data
 
-        return read_string
+        read_avro_json = read_decimal if holds_decimal else read
+        holds_bytes = kind_of(schema) in ("bytes", "fixed")
+
+        def read_plain(value: Any, path: Path) -> Any:
+            if self._is_in_default:
+                return read_avro_json(value, path)
+            try:
+                stored, is_exact = from_plain(schema, value)
+            except (ValueError, ArithmeticError, struct.error) as error:
+                raise _Mismatch(str(error), path) from None
+            self._changed += not is_exact
+            if not holds_bytes:
+                return read(stored, path)
+            if type(stored) is not bytes:
+                raise _Mismatch(f"expected a value of type {logical_type(schema) or kind_of(schema)}", path)
+            return read(stored.decode("latin-1"), path)
+
+        return read_plain if self._is_plain else read_avro_json
 
     def _record(self, schema: dict[str, Any]) -> Read:
         fields = [(field["name"], self._compile(field["type"]), field) for field in schema["fields"]]
@@ -238,10 +283,12 @@ class JsonReader:
         self._defaults_used += 1
         if self._defaults_used > MAX_NODES:
             raise _WorkLimitExceeded(_TOO_MANY_DEFAULTS, path)
-        default = read(field["default"], (path, f"{name} (its default)"))
-        if self._wrap_bytes is not None:  # the caller wants only the payload's own strings
-            return None
-        return default
+        was_in_default = self._is_in_default
+        self._is_in_default = True
+        try:
+            return read(field["default"], (path, f"{name} (its default)"))
+        finally:
+            self._is_in_default = was_in_default
 
     def _count_nested_default(self, field: dict[str, Any], path: Path) -> None:
         """Add the cost of a field's default to that of the outer default that is being validated.
@@ -296,26 +343,40 @@ class JsonReader:
             by_name[name] = read
             by_name.setdefault(unqualified(name), read)
 
+        has_choice = sum(branch_name(branch) != "null" for branch in branches) > 1
+        self._needs_exact_numbers |= has_choice
+
         def first_fitting(value: Any, path: Path) -> Any:
-            """Read a bare value with the first branch that accepts it, or return ``_NoBranch``."""
+            """Read a bare value with the first branch that keeps it, or else that accepts it, or return ``_NoBranch``."""
             advice = ""
+            inexact = []
+            is_choosing = has_choice and not self._is_in_default
+            changed_before = self._changed
             for read in reads:
                 if read is _null and value is not None:  # optional fields are common, so avoid the cost of an exception
                     continue
+                self._changed = changed_before
+                self._open_choices += is_choosing
                 try:
-                    return read(value, path)
+                    result = read(value, path)
+                    if not is_choosing or self._changed == changed_before:
+                        return result
+                    inexact.append(result)
                 except _WorkLimitExceeded:
                     raise
                 except _Mismatch as error:
-                    advice = advice or error.advice
-                    self._add_work(1)
-            return _NoBranch(advice)
+                    advice = advice or error.advice or (f": {error.reason}" if self._is_plain and not has_choice else "")
+                finally:
+                    self._open_choices -= is_choosing
+                self._add_work(1)
+            self._changed = changed_before + bool(inexact)
+            return inexact[0] if inexact else _NoBranch(advice)
 
         def read_branch(value: Any, path: Path) -> Any:
-            if isinstance(value, dict) and len(value) == 1:  # it may be {"branch": value}
-                ((name, inner),) = value.items()
-                if name in by_name:
-                    return by_name[name](inner, (path, BranchName(name)))
+            name = next(iter(value)) if isinstance(value, dict) and len(value) == 1 else ""
+            read_named = by_name.get(name)  # the value may be {"branch": value}
+            if read_named is not None and (self._is_in_default or not self._is_plain):
+                return read_named(value[name], (path, name))
             # Try the branches strictly first, so that an exact match wins over a branch that would drop unknown fields.
             was_strict = self._is_strict
             self._is_strict = True
@@ -323,6 +384,16 @@ class JsonReader:
                 result = first_fitting(value, path)
             finally:
                 self._is_strict = was_strict
+            if read_named is not None:  # in plain JSON, it may also be a map or a record with one field
+                try:
+                    named = read_named(value[name], (path, name))
+                except _Mismatch as error:
+                    if type(result) is _NoBranch or isinstance(error, _WorkLimitExceeded):
+                        raise
+                    return result
+                if type(result) is not _NoBranch:
+                    raise _Mismatch(AMBIGUOUS_NAME, path)
+                return named
             if type(result) is _NoBranch and not was_strict:  # try again, now allowing unknown fields and aliases
                 result = first_fitting(value, path)
             if type(result) is _NoBranch:
@@ -337,6 +408,11 @@ class JsonReader:
         if tag is None:
             return read
         return lambda value, path: (tag, {"v": read(value, path)})
+
+
+def path_of_number_as_default(schema: Any) -> str | None:
+    """Return the path of a decimal's default that spells a number, such as ``"0.00"``, which Avro reads as 8083333.60."""
+    return JsonReader(schema, tag=lambda _union, _branch: None, apply_defaults=True, is_new_value=True).path_of_text
 
 
 def _described_type(value: Any) -> str:
@@ -368,12 +444,13 @@ def _integer(allowed: range) -> Read:
 def _floating(value: Any, path: Path) -> float:
     if isinstance(value, str) and value in _NOT_FINITE:
         return _NOT_FINITE[value]
-    if type(value) not in (int, float):
+    if type(value) is float:
+        return value
+    if type(value) not in (int, Decimal):
         raise _Mismatch(f"expected a number, got {_described_type(value)}", path)
-    try:
-        return float(value)
-    except OverflowError as error:
-        raise _Mismatch("the number is too large for a double", path) from error
+    if math.isinf(number := float(Decimal(value))):
+        raise _Mismatch("the number is too large for a double", path)
+    return number
 
 
 def _string(value: Any, path: Path) -> str:
@@ -415,7 +492,5 @@ _PRIMITIVES: Final[dict[str, Read]] = {
     "boolean": _boolean,
     "int": _integer(_INT),
     "long": _integer(_LONG),
-    "float": _floating,
-    "double": _floating,
     "string": _string,
 }
