@@ -40,6 +40,8 @@ class TopicWrite:
     """The indexes of the records that move to a dead-letter topic, or back to their own. The schema does not apply to them."""
     converted: Container[int] = ()
     """The indexes of the values that the node has encoded for the schema."""
+    deletions: Collection[int] = ()
+    """The indexes of the tombstones without a value. The schema does not apply to them."""
     validated_with: tuple[TopicSchema, int] | None = None
     warning: str | None = None
     rejected_index: int | None = None
@@ -85,7 +87,7 @@ class TopicRules:
             return True
         retries = write.find_retries(topic) if write.find_retries else ()
 
-        skipped = retries or write.moved
+        skipped = retries or write.moved or write.deletions
         if topic.schema is None or len(skipped) == len(write.values):
             return False
         version = topic.schema, self.schema_check.require_registered(topic.schema)

@@ -276,6 +276,9 @@ class TypedSubmission(Submission):
     def values(self) -> Sequence[bytes]:
         return [line.record.value for line in self._records]
 
+    def headers_of(self, index: int) -> bytes | Sequence[tuple[str, bytes]]:
+        return self._records[index].record.headers
+
     def first_placement(self) -> tuple[int | None, bytes]:
         """Return the first record's requested partition (or ``None``) and its key."""
         first = self._records[0]
