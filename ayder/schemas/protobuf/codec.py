@@ -19,6 +19,7 @@ from __future__ import annotations
 import json
 import re
 from collections.abc import Mapping, Sequence
+from decimal import Decimal
 from typing import Any, Final
 
 import attrs
@@ -75,11 +76,50 @@ _JSON_FIELD: Final = re.compile(r"Failed to parse (\w+) field: ")
 """Matches the field prefixes in the library's JSON error messages, one for each level of nesting."""
 _NOT_A_STRING: Final = re.compile(r"expected string or bytes-like object, got '(\w+)'")
 """Matches the error of a regular expression that the library applies to the value of a string field."""
+_MAY_BE_LONG_INTEGER: Final = re.compile(rb'[0-9]{16}\.|[0-9][eE]\+?[0-9]+["\s,\]}]')
+"""Finds a number with a point or an exponent that may have more digits than a double keeps."""
 _JSON_KINDS: Final = {"bool": "a boolean", "dict": "an object", "list": "an array", "int": "a number", "float": "a number"}
 
 
 class PartialMessage(dict[str, Any]):
     """A decoded message whose payload has, at some depth, fields that the schema lacks."""
+
+
+class _Fraction(float):
+    """A JSON number with a point or an exponent. The library calls ``int`` on it for an integer field."""
+
+    def __init__(self, text: str) -> None:
+        self._text = text
+
+    def __int__(self) -> int:
+        return _whole_number(self._text)
+
+
+class _Text(str):
+    """A JSON string, which the library would otherwise pass through ``float`` for an integer field."""
+
+    __slots__ = ()
+
+    def __int__(self) -> int:
+        return _whole_number(self)
+
+
+def _whole_number(text: str) -> int:
+    try:
+        number = Decimal(text)
+    except ArithmeticError:  # it may be the name of an enum's value
+        raise ValueError(text) from None
+    if not number.is_finite() or number.adjusted() > 20 or number != number.to_integral_value():
+        raise json_format.ParseError(f"Couldn't parse integer: {text[:40]}")
+    return int(number)
+
+
+def _with_exact_text(value: Any) -> Any:
+    if isinstance(value, dict):
+        return {name: _with_exact_text(item) for name, item in value.items()}
+    if isinstance(value, list):
+        return list(map(_with_exact_text, value))
+    return _Text(value) if isinstance(value, str) and value[-1:].isdigit() else value
 
 
 class _PayloadLimits:
@@ -250,6 +290,10 @@ class ProtobufCodec:
             descriptor_pool=self._pool,
             max_recursion_depth=_MAX_JSON_MESSAGES,
         )
+        if _MAY_BE_LONG_INTEGER.search(payload):  # the library has read 1234567890123456789.0 as a double
+            value.Clear()
+            fields = _with_exact_text(json.loads(payload, parse_float=_Fraction))
+            json_format.ParseDict(fields, value, self._ignore_unknown_fields, self._pool, _MAX_JSON_MESSAGES)
 
     def _message_type_named(self, name: str | None) -> descriptor.Descriptor:
         """Return the named message type, or the schema's only one if ``name`` is ``None``. May raise ``SchemaRefused``."""
