@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import dataclasses
 import json
+import re
 from collections import abc
 from contextlib import suppress
 from datetime import date, time, timedelta
@@ -127,6 +128,58 @@ def to_plain(value: Any, on_model: abc.Callable[[Any, Any], None] = lambda _mode
 
 
 # -- reading ------------------------------------------------------------------------------------------------------
+class LongFloat(float):
+    """A JSON number with more digits than a ``float`` has. ``str`` returns them all, so ``Decimal(str(number))`` is exact."""
+
+    text: str
+
+    def __repr__(self) -> str:
+        return self.text
+
+
+def exact_float(text: str) -> float:
+    """Parse a JSON fraction. It stays a ``float`` whatever its length, so that no program fails only for some values."""
+    if not _is_rounded(text):  # some serialisers reject a subclass
+        return float(text)
+    number = LongFloat(text)
+    number.text = text
+    return number
+
+
+def _is_rounded(text: str) -> bool:
+    if len(text) <= 15:
+        return False
+    from decimal import Decimal  # noqa: PLC0415 - only long numbers need it, and start-up time matters
+
+    return Decimal(repr(float(text))) != Decimal(text)
+
+
+def _with_exact_decimals(value: bytes, validate: abc.Callable[[bytes], Any]) -> Any:
+    """Validate JSON with its long fractions in quotes, because pydantic reads a number through a float, but text exactly."""
+    texts = set[str]()
+    json.loads(value, parse_float=lambda text: texts.add(text) if _is_rounded(text) else None)
+    with suppress(ValueError):
+        while texts:
+            result = validate(json.dumps(json.loads(value, parse_float=lambda t: t if t in texts else float(t))).encode())
+            still_text = texts.intersection(_strings_in(result))  # in fields that take any value
+            if not still_text:
+                return result
+            texts.difference_update(still_text)
+    return validate(value)
+
+
+def _strings_in(value: Any) -> abc.Iterator[str]:
+    if isinstance(value, str):
+        yield value
+    elif isinstance(value, abc.Mapping):
+        yield from _strings_in(list(value.values()))
+    elif isinstance(value, list | tuple | set | frozenset):
+        for item in value:
+            yield from _strings_in(item)
+    elif is_model(type(value)) or dataclasses.is_dataclass(value):
+        yield from _strings_in([getattr(value, "__dict__", None), getattr(value, "__pydantic_extra__", None)])
+
+
 def decode(value: bytes, into: Any) -> Any:
     """Convert JSON to the type ``into``. Raises ``ValueError``."""
     import msgspec  # noqa: PLC0415 - only typed values need it, and start-up time matters
@@ -150,6 +203,12 @@ def decode(value: bytes, into: Any) -> Any:
 
 
 def _decode_model(value: bytes, model: Any) -> Any:
+    if re.search(rb"[:,\[]\s*-?(?=[0-9]+\.)[0-9.]{17}", value):
+        return _with_exact_decimals(value, lambda text: _validated(text, model))
+    return _validated(value, model)
+
+
+def _validated(value: bytes, model: Any) -> Any:
     from ayder.client.typed.model_aliases import with_input_names  # noqa: PLC0415 - it imports msgspec
 
     validate = model.__pydantic_validator__.validate_json
