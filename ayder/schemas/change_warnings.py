@@ -6,6 +6,7 @@ and framing) is replaced. Two problems are found by trying the new version on sa
 * Stored values change. If a ``long`` becomes a ``float``, large numbers are rounded (``versions/value_changes.py``).
 * Values from outdated producers are misread. Binary Avro without a Confluent header, called *unframed*, does not say which
   version wrote it. If two integer fields swap places, old values pass validation with the wrong meaning (``avro/ambiguity.py``).
+  The registry rejects such a version, unless those topics are pinned to another.
 
 Readers try at most ``MAX_WRITERS`` versions on a record, and that many versions count as recent here.
 """
@@ -15,7 +16,7 @@ from __future__ import annotations
 from functools import partial
 
 from ayder.model.commands import TopicSchema
-from ayder.schemas.avro.ambiguity import ambiguity_warning
+from ayder.schemas.avro.ambiguity import ambiguity
 from ayder.schemas.registry import SchemaRegistry
 from ayder.schemas.versions.history import MAX_WRITERS
 from ayder.schemas.versions.subjects import SchemaContent
@@ -86,10 +87,14 @@ async def _misreading_warnings(registry: SchemaRegistry, name: str, content: Sch
     if content.type != "avro" or not old_texts:
         return []
 
-    warning = await in_worker(partial(ambiguity_warning, content.text, old_texts))
-    if warning is None:
+    problem = await in_worker(partial(ambiguity, content.text, old_texts))
+    if problem is None:
         return []
-    return [warning]
+    consequence = (
+        "Stored records keep their meaning, but values that producers still write in that way will be misread once their topic "
+        "uses this version; switch them at the same time, or use Confluent framing"
+    )
+    return [f"{problem}. {consequence}"]
 
 
 def _with_predecessors(versions: list[int]) -> list[int]:

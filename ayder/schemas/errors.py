@@ -69,7 +69,15 @@ class Unresolvable(Undecodable):
     """A payload matches the writer's schema, but cannot be converted to the reader's."""
 
 
-class TooManyDefaults(Undecodable):
+class MayBeText(Undecodable):
+    """A payload is valid Avro JSON, but a decimal's bytes read as a number, and nobody has said which of the two is meant."""
+
+
+class OverLimit(Undecodable):
+    """A payload may be valid, but it is too large or too complex to decode."""
+
+
+class TooManyDefaults(OverLimit):
     """A payload is valid, but too large once the fields that it omits are filled in."""
 
 
@@ -121,7 +129,7 @@ def check_json_complexity(value: bytes) -> None:
         # There can be 80,000 pieces, so ``_count_parts`` is inlined.
         if sum([len(piece.translate(None, _OTHER_BYTES)) for piece in outside_strings]) <= limit:
             return
-    raise Undecodable(f"too many values: the JSON has more than {limit} strings, or commas, brackets and decimal points")
+    raise OverLimit(f"too many values: the JSON has more than {limit} strings, or commas, brackets and decimal points")
 
 
 def _count_parts(text: bytes) -> int:
@@ -137,11 +145,11 @@ def json_of(text: str | bytes, *, exact: bool = False) -> Any:
     if isinstance(text, bytes):
         check_json_complexity(text)
         if nests_too_deeply(text):
-            raise Undecodable(TOO_DEEP)
+            raise OverLimit(TOO_DEEP)
     try:
         return _decode_exactly(text) if exact else msgspec.json.decode(text)
     except ArithmeticError as error:
-        raise Undecodable("a number is out of range") from error
+        raise OverLimit("a number is out of range") from error
     except (msgspec.DecodeError, UnicodeDecodeError, RecursionError) as error:
         data = text if isinstance(text, bytes) else text.encode(errors="surrogatepass")
         raise Undecodable(f"not JSON: {with_line(describe_value_error(data, error), data)}") from error

@@ -41,7 +41,7 @@ class TopicWrite:
     converted: Container[int] = ()
     """The indexes of the values that the node has encoded for the schema."""
     deletions: Collection[int] = ()
-    """The indexes of the tombstones without a value. The schema does not apply to them."""
+    """The indexes of the tombstones that are empty or ``null``. The schema does not apply to them."""
     validated_with: tuple[TopicSchema, int] | None = None
     warning: str | None = None
     rejected_index: int | None = None
@@ -87,7 +87,9 @@ class TopicRules:
             return True
         retries = write.find_retries(topic) if write.find_retries else ()
 
-        skipped = retries or write.moved or write.deletions
+        skipped = retries or write.moved
+        if write.deletions:
+            skipped = {*skipped, *write.deletions}
         if topic.schema is None or len(skipped) == len(write.values):
             return False
         version = topic.schema, self.schema_check.require_registered(topic.schema)

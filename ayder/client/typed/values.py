@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import dataclasses
 import json
-import re
 from collections import abc
 from contextlib import suppress
 from datetime import date, time, timedelta
@@ -16,6 +15,8 @@ from enum import Enum
 from functools import lru_cache
 from types import UnionType
 from typing import Annotated, Any, TypeVar, Union, get_args, get_origin, get_type_hints, overload
+
+from ayder.client.typed.long_numbers import may_have_long_fraction, with_exact_decimals
 
 T = TypeVar("T")
 
@@ -128,58 +129,6 @@ def to_plain(value: Any, on_model: abc.Callable[[Any, Any], None] = lambda _mode
 
 
 # -- reading ------------------------------------------------------------------------------------------------------
-class LongFloat(float):
-    """A JSON number with more digits than a ``float`` has. ``str`` returns them all, so ``Decimal(str(number))`` is exact."""
-
-    text: str
-
-    def __repr__(self) -> str:
-        return self.text
-
-
-def exact_float(text: str) -> float:
-    """Parse a JSON fraction. It stays a ``float`` whatever its length, so that no program fails only for some values."""
-    if not _is_rounded(text):  # some serialisers reject a subclass
-        return float(text)
-    number = LongFloat(text)
-    number.text = text
-    return number
-
-
-def _is_rounded(text: str) -> bool:
-    if len(text) <= 15:
-        return False
-    from decimal import Decimal  # noqa: PLC0415 - only long numbers need it, and start-up time matters
-
-    return Decimal(repr(float(text))) != Decimal(text)
-
-
-def _with_exact_decimals(value: bytes, validate: abc.Callable[[bytes], Any]) -> Any:
-    """Validate JSON with its long fractions in quotes, because pydantic reads a number through a float, but text exactly."""
-    texts = set[str]()
-    json.loads(value, parse_float=lambda text: texts.add(text) if _is_rounded(text) else None)
-    with suppress(ValueError):
-        while texts:
-            result = validate(json.dumps(json.loads(value, parse_float=lambda t: t if t in texts else float(t))).encode())
-            still_text = texts.intersection(_strings_in(result))  # in fields that take any value
-            if not still_text:
-                return result
-            texts.difference_update(still_text)
-    return validate(value)
-
-
-def _strings_in(value: Any) -> abc.Iterator[str]:
-    if isinstance(value, str):
-        yield value
-    elif isinstance(value, abc.Mapping):
-        yield from _strings_in(list(value.values()))
-    elif isinstance(value, list | tuple | set | frozenset):
-        for item in value:
-            yield from _strings_in(item)
-    elif is_model(type(value)) or dataclasses.is_dataclass(value):
-        yield from _strings_in([getattr(value, "__dict__", None), getattr(value, "__pydantic_extra__", None)])
-
-
 def decode(value: bytes, into: Any) -> Any:
     """Convert JSON to the type ``into``. Raises ``ValueError``."""
     import msgspec  # noqa: PLC0415 - only typed values need it, and start-up time matters
@@ -191,7 +140,8 @@ def decode(value: bytes, into: Any) -> Any:
         if isinstance(into, type) and is_model(into):
             return _decode_model(value, into)
         with suppress(TypeError, ValueError):  # a record with the fields' own names is left to msgspec
-            if _contains_aliased_dataclass(into):
+            loses_digits = _models_in(into) and may_have_long_fraction(value)  # msgspec hands floats to a nested model
+            if loses_digits or _contains_aliased_dataclass(into):
                 return _decode_parts(value, into)
         with suppress(TypeError, KeyError):  # msgspec supports neither a union of classes nor a field without a type
             return msgspec.json.decode(value, type=into, dec_hook=_decode_nested_model)
@@ -203,8 +153,8 @@ def decode(value: bytes, into: Any) -> Any:
 
 
 def _decode_model(value: bytes, model: Any) -> Any:
-    if re.search(rb"[:,\[]\s*-?(?=[0-9]+\.)[0-9.]{17}", value):
-        return _with_exact_decimals(value, lambda text: _validated(text, model))
+    if may_have_long_fraction(value):
+        return with_exact_decimals(value, lambda text: _validated(text, model))
     return _validated(value, model)
 
 
@@ -234,18 +184,22 @@ def _contains_aliased_dataclass(into: Any) -> bool:
     """Return whether a type contains a pydantic dataclass with aliases, which msgspec would read as an ordinary dataclass."""
     from ayder.client.typed.model_aliases import has_aliases  # noqa: PLC0415
 
+    return any(declared_fields(model) and has_aliases(model) for model in _models_in(into))
+
+
+@lru_cache(maxsize=256)
+def _models_in(into: Any) -> list[Any]:
+    """Return the outermost pydantic classes in a type."""
     kinds = [into]
     for kind in kinds:  # the list grows
         if is_model(kind):
-            if declared_fields(kind) and has_aliases(kind):
-                return True
             continue
         parts = list(get_args(kind))
         if declared_fields(kind):
             with suppress(NameError):
                 parts += get_type_hints(kind).values()
         kinds += [part for part in parts if part not in kinds]
-    return False
+    return list(filter(is_model, kinds))
 
 
 def _decode_parts(value: bytes, into: Any) -> Any:

@@ -99,7 +99,10 @@ export interface Content {
   value: Uint8Array;
   /** Throws if the bytes are not UTF-8. */
   text(): string;
-  /** An integer that a number cannot hold exactly becomes a bigint. */
+  /**
+   * An integer that a number cannot hold exactly becomes a bigint. A fraction of over 17 digits becomes an object whose
+   * `String()` has them all, and on which arithmetic throws.
+   */
   json<T = any>(): T;
 }
 

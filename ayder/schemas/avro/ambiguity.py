@@ -1,7 +1,7 @@
 """Searches for binary values of one Avro schema that also parse under another, with a different meaning.
 
 Binary Avro has no field names. If a new version swaps the integer fields ``price`` and ``quantity``, a value from a producer that
-still uses the old version passes validation, but its two numbers are exchanged. Registering such a version gets a warning.
+still uses the old version passes validation, but its two numbers are exchanged.
 
 The search decodes sample values of the old version twice: as if the new version had written them, and correctly. Every
 difference that it reports is real, but it can miss one that needs a rare value.
@@ -27,8 +27,8 @@ _CACHED_VERSIONS: Final = 20
 _MAX_NAMED_FIELDS: Final = 50
 
 
-def ambiguity_warning(new_text: str, old_texts: Mapping[int, str]) -> str | None:
-    """Return a warning if the new schema misreads values of these versions, which are keyed by their numbers."""
+def ambiguity(new_text: str, old_texts: Mapping[int, str]) -> str | None:
+    """Describe how the new schema misreads values of these versions, which are keyed by their numbers, or return ``None``."""
     versions = []
     fields: dict[str, None] = {}  # an ordered set
     for version, old_text in sorted(old_texts.items()):
@@ -39,11 +39,7 @@ def ambiguity_warning(new_text: str, old_texts: Mapping[int, str]) -> str | None
         return None
 
     names = ", ".join(map(repr, islice(fields, _MAX_NAMED_FIELDS)))
-    return (
-        f"binary values of {' or '.join(versions)} can also be read as this version, with another meaning (fields: {names}). "
-        "Stored records keep their meaning, but values that producers still write in that way will be misread once their topic "
-        "uses this version; switch them at the same time, or use Confluent framing"
-    )
+    return f"binary values of {' or '.join(versions)} can also be read as this version, with another meaning (fields: {names})"
 
 
 def misread_fields(new_text: str, old_text: str) -> list[str]:

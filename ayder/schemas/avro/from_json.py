@@ -2,7 +2,7 @@
 
 ``bytes`` and ``fixed`` become ``bytes``. A union value is written as ``null``, as ``{"branch": value}``, or as the bare
 value, which takes the first branch that keeps it unchanged. See the Avro specification 1.12, "JSON Encoding". Plain JSON differs
-only in bytes and logical types (``encoder.py``). A schema's defaults are always Avro JSON.
+only in bytes and logical types (``plain_values.py``). A schema's defaults are always Avro JSON.
 
 A ``JsonReader`` compiles its schema once, into a ``Read`` function for each type. The function for a record calls those for its
 fields, and so on. They run on the event loop, so they count their work and fail at a limit.
@@ -16,15 +16,25 @@ same pair, so that the same code can convert the values of both encodings.
 from __future__ import annotations
 
 import math
-import struct
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from decimal import Decimal
 from typing import Any, Final, NamedTuple
 
-from ayder.schemas.avro.encoder import AMBIGUOUS_NAME, decodes_to, from_plain
-from ayder.schemas.avro.logical_types import DECIMAL_TEXT, MAY_BE_TEXT, is_decimal, logical_type
+from ayder.schemas.avro.encoder import AMBIGUOUS_NAME
+from ayder.schemas.avro.logical_types import is_decimal, logical_type
 from ayder.schemas.avro.names import branch_name, kind_of, unqualified
-from ayder.schemas.errors import MAX_NODES, MAX_SCHEMA_BYTES, SchemaRefused, Undecodable, json_of, scaled_limit
+from ayder.schemas.avro.plain_values import READS_AS_NUMBER, decodes_to, may_be_text, parser_for, stored_default
+from ayder.schemas.decoding import Encoding
+from ayder.schemas.errors import (
+    MAX_NODES,
+    MAX_SCHEMA_BYTES,
+    MayBeText,
+    OverLimit,
+    SchemaRefused,
+    Undecodable,
+    json_of,
+    scaled_limit,
+)
 
 Path = str | tuple["Path", str | int]
 """The location of a JSON value: a root name, or a parent path with a field name or index.
@@ -42,7 +52,11 @@ _MAX_WORK: Final = 20_000
 _SPARE_FIELDS: Final = 50_000
 """A value may read this many fields, plus one per payload byte. This limits unions, which reread fields for each branch."""
 _MAX_SHOWN_CHARACTERS: Final = 256
-_NUMBER_FOR_DECIMAL: Final = "; Avro JSON writes a decimal as its bytes. To send numbers, give the topic the encoding plain-json"
+_NUMBER_FOR_DECIMAL: Final = "; Avro JSON writes a decimal as its bytes. For numbers, use the encoding plain-json"
+_MAY_BE_TEXT: Final = (
+    'the encoding json would read this string as the bytes of a decimal, so that "12" would be 125.94 at scale 2. '
+    "Choose the encoding plain-json if producers send numbers as text, or avro-json if they do send bytes"
+)
 _TOO_MANY_DEFAULTS: Final = f"more than {MAX_NODES} fields are missing, which is too many to fill with defaults"
 _NOT_FINITE: Final = {"NaN": math.nan, "Infinity": math.inf, "-Infinity": -math.inf}
 
@@ -93,15 +107,12 @@ class JsonReader:
         *,
         apply_defaults: bool,
         strict: bool = True,
-        is_plain: bool = False,
-        is_new_value: bool = False,
+        encoding: Encoding = "avro-json",
     ) -> None:
         """Build a reader for ``schema``.
 
         With ``apply_defaults``, missing fields take their defaults, and an invalid default raises ``SchemaRefused``. If
         ``strict`` is false, records may have unknown fields and may use a field's aliases in place of its name.
-
-        ``is_plain`` and ``is_new_value`` are as in ``ReadOptions``.
         """
         self._named: dict[str, Read] = {}
         """The read function of each named type so far, by full name.
@@ -109,8 +120,8 @@ class JsonReader:
         A record is added only after its fields are compiled. None of them can refer to it: validation rejects recursive types.
         """
         self._tag = tag
-        self._is_plain = is_plain
-        self._is_new_value = is_new_value
+        self._is_plain = encoding == "plain-json"
+        self._notes_text = encoding == "json"
         self._needs_exact_numbers = False
         self._is_in_default = True
         """Whether the value that is being read is from the schema. It is false only within ``read``."""
@@ -118,7 +129,8 @@ class JsonReader:
         """Number of unions around the current value that are choosing among several branches."""
         self._changed = 0
         """Number of scalars within such unions that would be decoded as something else."""
-        self.path_of_text: str | None = None
+        self.path_of_text: Path | None = None
+        """With the encoding ``json``, the first decimal that reads as a number: in the defaults, and later in each payload."""
         self._apply_defaults = apply_defaults
         self._is_strict = strict
 
@@ -145,12 +157,16 @@ class JsonReader:
         """Convert JSON to what fastavro would return for it, or raise ``Undecodable`` with the path of the mismatch."""
         value = json_of(payload, exact=self._needs_exact_numbers)
         self._is_in_default = False
-        self._open_choices = 0
         self.path_of_text = None
         try:
-            return self._read_whole(self._read, value, "$", len(payload))
+            result = self._read_whole(self._read, value, "$", len(payload))
+        except _WorkLimitExceeded as error:
+            raise OverLimit(error.reason, path_text(error.path)) from None
         except _Mismatch as error:
             raise Undecodable(error.reason + error.advice, path_text(error.path)) from None
+        if self.path_of_text is not None:
+            raise MayBeText(_MAY_BE_TEXT, path_text(self.path_of_text))
+        return result
 
     def base_defaults(self) -> dict[int, Any]:
         """Return each default in the form that fastavro would return, keyed by ``id(field)``. May raise ``SchemaRefused``."""
@@ -202,7 +218,7 @@ class JsonReader:
 
     def _floating(self, kind: str) -> Read:
         def read(value: Any, path: Path) -> float:
-            number = _floating(value, path)
+            number = value if type(value) is float else _floating(value, path)
             if self._open_choices and not decodes_to(kind, value, value):
                 self._changed += 1
             return number
@@ -211,36 +227,52 @@ class JsonReader:
 
     def _scalar(self, schema: Any, read: Read) -> Read:
         """Extend the read function of bytes or of a logical type, which are written differently in the two kinds of JSON."""
-        holds_decimal = is_decimal(schema)
-        self._needs_exact_numbers |= holds_decimal and self._is_plain
+        if is_decimal(schema):
+            read = self._decimal(schema, read)
+            self._needs_exact_numbers |= self._is_plain
+        return self._plain_scalar(schema, read) if self._is_plain else read
 
-        def read_decimal(value: Any, path: Path) -> Any:
+    def _decimal(self, schema: Any, read_bytes: Read) -> Read:
+        """Return the read function for a decimal in Avro JSON."""
+
+        def read(value: Any, path: Path) -> Any:
             if type(value) in (int, float, Decimal):
                 raise _Mismatch("expected a string, got a number", path, _NUMBER_FOR_DECIMAL)
-            data = read(value, path)
-            is_checked = self._is_new_value and (self._is_compiling or not self._is_in_default)  # a stored default stays valid
-            if is_checked and (DECIMAL_TEXT if self._is_in_default else MAY_BE_TEXT).fullmatch(value):
-                self.path_of_text = self.path_of_text or path_text(path)
-            return data
+            is_text = self._notes_text and type(value) is str and READS_AS_NUMBER.fullmatch(value)
+            try:
+                data = read_bytes(value, path)
+            except _Mismatch as error:  # the size of a ``fixed``
+                error.advice = f"; {_MAY_BE_TEXT}" if is_text else ""
+                raise
+            if is_text and (self._is_compiling or not self._is_in_default):
+                self.path_of_text = self.path_of_text or path
+            return stored_default(schema, value) if self._is_in_default else data
 
-        read_avro_json = read_decimal if holds_decimal else read
+        return read
+
+    def _plain_scalar(self, schema: Any, read_avro_json: Read) -> Read:
+        parse = parser_for(schema)
         holds_bytes = kind_of(schema) in ("bytes", "fixed")
+        size = schema["size"] if kind_of(schema) == "fixed" else None
 
-        def read_plain(value: Any, path: Path) -> Any:
+        def read(value: Any, path: Path) -> Any:
             if self._is_in_default:
                 return read_avro_json(value, path)
             try:
-                stored, is_exact = from_plain(schema, value)
-            except (ValueError, ArithmeticError, struct.error) as error:
+                stored = parse(value)
+            except (ValueError, ArithmeticError) as error:
                 raise _Mismatch(str(error), path) from None
-            self._changed += not is_exact
             if not holds_bytes:
-                return read(stored, path)
-            if type(stored) is not bytes:
+                read_avro_json(stored, path)  # checks the integer's range
+            elif type(stored) is not bytes:
                 raise _Mismatch(f"expected a value of type {logical_type(schema) or kind_of(schema)}", path)
-            return read(stored.decode("latin-1"), path)
+            elif size is not None and len(stored) != size:
+                raise _Mismatch(f"expected {size} bytes, got {len(stored)}", path)
+            if self._open_choices and may_be_text(schema, value, stored):
+                self._changed += 1
+            return stored
 
-        return read_plain if self._is_plain else read_avro_json
+        return read
 
     def _record(self, schema: dict[str, Any]) -> Read:
         fields = [(field["name"], self._compile(field["type"]), field) for field in schema["fields"]]
@@ -343,64 +375,78 @@ class JsonReader:
             by_name[name] = read
             by_name.setdefault(unqualified(name), read)
 
-        has_choice = sum(branch_name(branch) != "null" for branch in branches) > 1
-        self._needs_exact_numbers |= has_choice
-
-        def first_fitting(value: Any, path: Path) -> Any:
-            """Read a bare value with the first branch that keeps it, or else that accepts it, or return ``_NoBranch``."""
-            advice = ""
-            inexact = []
-            is_choosing = has_choice and not self._is_in_default
-            changed_before = self._changed
-            for read in reads:
-                if read is _null and value is not None:  # optional fields are common, so avoid the cost of an exception
-                    continue
-                self._changed = changed_before
-                self._open_choices += is_choosing
-                try:
-                    result = read(value, path)
-                    if not is_choosing or self._changed == changed_before:
-                        return result
-                    inexact.append(result)
-                except _WorkLimitExceeded:
-                    raise
-                except _Mismatch as error:
-                    advice = advice or error.advice or (f": {error.reason}" if self._is_plain and not has_choice else "")
-                finally:
-                    self._open_choices -= is_choosing
-                self._add_work(1)
-            self._changed = changed_before + bool(inexact)
-            return inexact[0] if inexact else _NoBranch(advice)
+        # Optional fields are common, and have only one branch to try.
+        value_reads = [read for branch, read in zip(branches, reads, strict=True) if branch_name(branch) != "null"]
+        read_null = by_name.get("null") if len(value_reads) < len(reads) else None
+        first_fitting = self._best_fitting if len(value_reads) > 1 else self._first_fitting
 
         def read_branch(value: Any, path: Path) -> Any:
-            name = next(iter(value)) if isinstance(value, dict) and len(value) == 1 else ""
-            read_named = by_name.get(name)  # the value may be {"branch": value}
-            if read_named is not None and (self._is_in_default or not self._is_plain):
-                return read_named(value[name], (path, name))
+            if value is None and read_null is not None:
+                return read_null(value, path)
+            read_named = None
+            if isinstance(value, dict) and len(value) == 1:  # it may be {"branch": value}
+                [name] = value
+                read_named = by_name.get(name)
+                if read_named is not None and (self._is_in_default or not self._is_plain):
+                    return read_named(value[name], (path, name))
             # Try the branches strictly first, so that an exact match wins over a branch that would drop unknown fields.
             was_strict = self._is_strict
             self._is_strict = True
             try:
-                result = first_fitting(value, path)
+                result = first_fitting(value_reads, value, path)
             finally:
                 self._is_strict = was_strict
-            if read_named is not None:  # in plain JSON, it may also be a map or a record with one field
-                try:
-                    named = read_named(value[name], (path, name))
-                except _Mismatch as error:
-                    if type(result) is _NoBranch or isinstance(error, _WorkLimitExceeded):
-                        raise
-                    return result
-                if type(result) is not _NoBranch:
-                    raise _Mismatch(AMBIGUOUS_NAME, path)
-                return named
+            if read_named is not None:
+                return _named_or_bare(read_named, value, path, bare=result)
             if type(result) is _NoBranch and not was_strict:  # try again, now allowing unknown fields and aliases
-                result = first_fitting(value, path)
+                result = first_fitting(value_reads, value, path)
             if type(result) is _NoBranch:
                 raise _Mismatch(f"{_described_type(value)} matches no branch of the union", path, result.advice)
             return result
 
         return read_branch
+
+    def _first_fitting(self, reads: Sequence[Read], value: Any, path: Path) -> Any:
+        """Read a union's bare value with the first branch that accepts it, or return ``_NoBranch``."""
+        advice = ""
+        path_of_text = self.path_of_text
+        for read in reads:
+            try:
+                return read(value, path)
+            except _WorkLimitExceeded:
+                raise
+            except _Mismatch as error:
+                advice = advice or error.advice or (f": {error.reason}" if self._is_plain else "")
+            self.path_of_text = path_of_text
+            self._add_work(1)
+        return _NoBranch(advice)
+
+    def _best_fitting(self, reads: Sequence[Read], value: Any, path: Path) -> Any:
+        """Like ``_first_fitting``, but prefer a branch that keeps the value as it is."""
+        if self._is_in_default:
+            return self._first_fitting(reads, value, path)
+        changed_before = self._changed
+        inexact = []
+        advice = ""
+        self._open_choices += 1
+        try:
+            for read in reads:
+                self._changed = changed_before
+                try:
+                    result = read(value, path)
+                except _WorkLimitExceeded:
+                    raise
+                except _Mismatch as error:
+                    advice = advice or error.advice
+                else:
+                    if self._changed == changed_before:
+                        return result
+                    inexact.append(result)
+                self._add_work(1)
+        finally:
+            self._open_choices -= 1
+        self._changed = changed_before + bool(inexact)
+        return inexact[0] if inexact else _NoBranch(advice)
 
     def _branch(self, branches: list[Any], index: int) -> Read:
         read = self._compile(branches[index])
@@ -410,9 +456,24 @@ class JsonReader:
         return lambda value, path: (tag, {"v": read(value, path)})
 
 
+def _named_or_bare(read_named: Read, value: dict[str, Any], path: Path, bare: Any) -> Any:
+    """Read plain JSON of the form ``{"branch": value}``, which may also be a map or record. ``bare`` is its result as such."""
+    [(name, inner)] = value.items()
+    try:
+        named = read_named(inner, (path, name))
+    except _Mismatch as error:
+        if type(bare) is _NoBranch or isinstance(error, _WorkLimitExceeded):
+            raise
+        return bare
+    if type(bare) is not _NoBranch:
+        raise _Mismatch(AMBIGUOUS_NAME, path)
+    return named
+
+
 def path_of_number_as_default(schema: Any) -> str | None:
-    """Return the path of a decimal's default that spells a number, such as ``"0.00"``, which Avro reads as 8083333.60."""
-    return JsonReader(schema, tag=lambda _union, _branch: None, apply_defaults=True, is_new_value=True).path_of_text
+    """Return the path of a decimal's default that spells a number, such as ``"0.00"``, which Avro libraries read as bytes."""
+    path = JsonReader(schema, tag=lambda _union, _branch: None, apply_defaults=True, encoding="json").path_of_text
+    return path and path_text(path)
 
 
 def _described_type(value: Any) -> str:

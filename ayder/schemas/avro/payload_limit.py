@@ -13,7 +13,7 @@ from __future__ import annotations
 import io
 from typing import Any, Final, NamedTuple
 
-from ayder.schemas.errors import Undecodable
+from ayder.schemas.errors import OverLimit
 
 _MAX_VALUES: Final = 50_000
 MAX_SCALE: Final = 8
@@ -49,7 +49,7 @@ class LimitedReader:
         if size != 1 or data < b"\x80":
             self._reads_left -= 1
             if self._reads_left < 0:
-                raise Undecodable("the payload has too many values to decode")
+                raise OverLimit("the payload has too many values to decode")
         return data
 
 

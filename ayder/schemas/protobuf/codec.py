@@ -19,16 +19,16 @@ from __future__ import annotations
 import json
 import re
 from collections.abc import Mapping, Sequence
-from decimal import Decimal
 from typing import Any, Final
 
 import attrs
+import msgspec
 from google.protobuf import descriptor, json_format, message
 
 from ayder.formats.json_depth import TOO_DEEP, nests_too_deeply
 from ayder.schemas.confluent import split_message_indexes
 from ayder.schemas.decoding import STRICT, Encoding, Framing, ReadOptions
-from ayder.schemas.errors import LARGE_PAYLOAD_BYTES, SchemaRefused, Undecodable, describe_binary_error, json_of
+from ayder.schemas.errors import LARGE_PAYLOAD_BYTES, OverLimit, SchemaRefused, Undecodable, describe_binary_error, json_of
 from ayder.schemas.protobuf.descriptors import (
     files_of,
     message_called,
@@ -38,6 +38,7 @@ from ayder.schemas.protobuf.descriptors import (
     pool_of,
     widest,
 )
+from ayder.schemas.protobuf.exact_integers import exact_json, may_be_rounded
 from ayder.schemas.protobuf.field_aliases import FieldAliases
 from ayder.schemas.protobuf.values import Converter, PlainMessages
 
@@ -76,50 +77,11 @@ _JSON_FIELD: Final = re.compile(r"Failed to parse (\w+) field: ")
 """Matches the field prefixes in the library's JSON error messages, one for each level of nesting."""
 _NOT_A_STRING: Final = re.compile(r"expected string or bytes-like object, got '(\w+)'")
 """Matches the error of a regular expression that the library applies to the value of a string field."""
-_MAY_BE_LONG_INTEGER: Final = re.compile(rb'[0-9]{16}\.|[0-9][eE]\+?[0-9]+["\s,\]}]')
-"""Finds a number with a point or an exponent that may have more digits than a double keeps."""
 _JSON_KINDS: Final = {"bool": "a boolean", "dict": "an object", "list": "an array", "int": "a number", "float": "a number"}
 
 
 class PartialMessage(dict[str, Any]):
     """A decoded message whose payload has, at some depth, fields that the schema lacks."""
-
-
-class _Fraction(float):
-    """A JSON number with a point or an exponent. The library calls ``int`` on it for an integer field."""
-
-    def __init__(self, text: str) -> None:
-        self._text = text
-
-    def __int__(self) -> int:
-        return _whole_number(self._text)
-
-
-class _Text(str):
-    """A JSON string, which the library would otherwise pass through ``float`` for an integer field."""
-
-    __slots__ = ()
-
-    def __int__(self) -> int:
-        return _whole_number(self)
-
-
-def _whole_number(text: str) -> int:
-    try:
-        number = Decimal(text)
-    except ArithmeticError:  # it may be the name of an enum's value
-        raise ValueError(text) from None
-    if not number.is_finite() or number.adjusted() > 20 or number != number.to_integral_value():
-        raise json_format.ParseError(f"Couldn't parse integer: {text[:40]}")
-    return int(number)
-
-
-def _with_exact_text(value: Any) -> Any:
-    if isinstance(value, dict):
-        return {name: _with_exact_text(item) for name, item in value.items()}
-    if isinstance(value, list):
-        return list(map(_with_exact_text, value))
-    return _Text(value) if isinstance(value, str) and value[-1:].isdigit() else value
 
 
 class _PayloadLimits:
@@ -173,7 +135,7 @@ class ProtobufCodec:
         self._limits = _PayloadLimits(max_fields=widest(own_file.message_type))
 
         self._framed = framing == "confluent"
-        self._json = encoding == "json"
+        self._json = encoding != "binary"
         self._ignore_unknown_fields = options.unknown_fields
         self._marks_unknown_fields = options.marks_unknown_fields and not self._json
         """Whether to return a ``PartialMessage`` if a payload has fields that the schema lacks."""
@@ -211,7 +173,7 @@ class ProtobufCodec:
             if self._json:
                 self._parse_json(payload, value)
             elif len(payload) > self._limits.binary_bytes:
-                raise Undecodable(
+                raise OverLimit(
                     f"the value has {len(payload)} bytes, but at most {self._limits.binary_bytes} can be parsed with "
                     "messages that have this many fields"
                 )
@@ -261,16 +223,16 @@ class ProtobufCodec:
         if not payload.lstrip().startswith(b"{"):
             raise Undecodable("a Protobuf message must be a JSON object")
         if nests_too_deeply(payload):
-            raise Undecodable(TOO_DEEP)
+            raise OverLimit(TOO_DEEP)
         if len(payload) > _SMALL_JSON_BYTES:
             max_values = self._limits.json_values(len(payload))
             if _count_values(json_of(payload)) > max_values:
-                raise Undecodable(f"the payload has more than {max_values} values")
+                raise OverLimit(f"the payload has more than {max_values} values")
 
         if self._aliases.spellings:
-            fields = json.loads(payload)
+            fields = json.loads(payload, parse_float=msgspec.Raw, parse_constant=msgspec.Raw)  # keeps their digits
             self._aliases.respell(fields, value.DESCRIPTOR)
-            payload = json.dumps(fields).encode()
+            payload = msgspec.json.encode(fields)
 
         try:
             self._parse_with_library(payload, value)
@@ -279,21 +241,14 @@ class ProtobufCodec:
                 raise
             # The library rejects its own spelling of the largest ``float``, unless that is in quotes. Add them and try again.
             value.Clear()
-            fields = json.loads(payload, parse_float=_quote_max_float)
-            self._parse_with_library(json.dumps(fields).encode(), value)
+            fields = json.loads(payload, parse_float=_quote_max_float, parse_constant=msgspec.Raw)
+            self._parse_with_library(msgspec.json.encode(fields), value)
 
     def _parse_with_library(self, payload: bytes, value: message.Message) -> None:
-        json_format.Parse(
-            payload,
-            value,
-            ignore_unknown_fields=self._ignore_unknown_fields,
-            descriptor_pool=self._pool,
-            max_recursion_depth=_MAX_JSON_MESSAGES,
-        )
-        if _MAY_BE_LONG_INTEGER.search(payload):  # the library has read 1234567890123456789.0 as a double
-            value.Clear()
-            fields = _with_exact_text(json.loads(payload, parse_float=_Fraction))
-            json_format.ParseDict(fields, value, self._ignore_unknown_fields, self._pool, _MAX_JSON_MESSAGES)
+        if may_be_rounded(payload):
+            json_format.ParseDict(exact_json(payload), value, self._ignore_unknown_fields, self._pool, _MAX_JSON_MESSAGES)
+        else:
+            json_format.Parse(payload, value, self._ignore_unknown_fields, self._pool, _MAX_JSON_MESSAGES)
 
     def _message_type_named(self, name: str | None) -> descriptor.Descriptor:
         """Return the named message type, or the schema's only one if ``name`` is ``None``. May raise ``SchemaRefused``."""
@@ -343,10 +298,9 @@ def _describe_json_error(error: Exception) -> str:
     return _NOT_A_STRING.sub(in_json_terms, str(error))
 
 
-def _quote_max_float(text: str) -> float | str:
-    """Parse a JSON fraction, but keep the largest ``float`` as a string."""
-    number = float(text)
-    return text if abs(number) == _MAX_FLOAT else number
+def _quote_max_float(text: str) -> msgspec.Raw | str:
+    """Keep a JSON fraction as it is, but turn the largest ``float`` into a string."""
+    return text if abs(float(text)) == _MAX_FLOAT else msgspec.Raw(text)
 
 
 def _has_unknown_fields(value: message.Message, payload: bytes) -> bool:

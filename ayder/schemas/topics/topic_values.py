@@ -32,7 +32,7 @@ from ayder.model.origin import Origin
 from ayder.schemas.codec_cache import CodecCache
 from ayder.schemas.codecs import LARGE_VALUE_BYTES, build_codec, decode_any_size
 from ayder.schemas.confluent import HEADER_BYTES, schema_id_of
-from ayder.schemas.decoding import MAX_VALUE_BYTES, Codec, Decode, ReadOptions
+from ayder.schemas.decoding import MAX_VALUE_BYTES, TOMBSTONE, Codec, Decode, ReadOptions
 from ayder.schemas.errors import SpecRefused, Undecodable, scaled_limit
 from ayder.schemas.json_numbers import may_have_lost_numbers, with_json_numbers
 from ayder.schemas.protobuf.codec import PartialMessage
@@ -124,6 +124,8 @@ class TopicValues:
 
         ``origin`` is the one in the record's headers, if it has one. Callers must skip erased records.
         """
+        if value is TOMBSTONE:
+            raise Undecodable("the record is a tombstone, and has no value")
         topic_id = self._codecs.topic_id
         if origin is not None:  # a dead letter is decoded like the record that it was copied from
             topic_id, log_time_ms = origin

@@ -38,7 +38,7 @@ from msgspec import structs
 from ayder.schemas.codec_cache import CodecCache
 from ayder.schemas.codecs import build_codec, run_schema_work
 from ayder.schemas.decoding import Codec, Decode, ReadOptions
-from ayder.schemas.errors import SpecRefused, Undecodable, Unresolvable
+from ayder.schemas.errors import OverLimit, SpecRefused, Undecodable, Unresolvable
 from ayder.schemas.registry_codecs import Schemas, incompatibilities
 from ayder.schemas.versions.history import UNDATED
 from ayder.schemas.versions.newer_versions import with_names_of
@@ -92,10 +92,10 @@ class FirstFit:
             except Undecodable as error:
                 if candidate.rules_out_others(error):
                     raise
-                failures.append((error.reason, error.path))
+                failures.append((type(error), error.reason, error.path))
         if failures:
-            reason, path = failures[0]  # from the most likely writer
-            raise Undecodable(reason, path)
+            kind, reason, path = failures[0]  # from the most likely writer
+            raise (OverLimit if issubclass(kind, OverLimit) else Undecodable)(reason, path)
         raise Undecodable(NO_CANDIDATE)
 
 
@@ -198,7 +198,7 @@ def needs_writer(decode: Decode) -> bool:
 
 def has_names_in_values(decode: Decode) -> bool:
     """Return whether values name their fields, and the schema has no aliases by which to match an earlier name."""
-    return decode.type == "proto" and decode.encoding == "json"
+    return decode.type == "proto" and decode.has_json_encoding
 
 
 def is_newer(schema: Registered, *, than: Registered) -> bool:
@@ -226,7 +226,7 @@ async def _can_read(reader: Registered, writer: Registered) -> bool:
 
 async def _under_readers_names(reader: Registered, newer: Registered, decode: Decode) -> SchemaContent:
     """Return the newer version with its renames undone, if possible, so that a query's field paths keep their meaning."""
-    is_protobuf_json = newer.content.type == "proto" and decode.encoding == "json"  # its values contain the new names
+    is_protobuf_json = newer.content.type == "proto" and decode.has_json_encoding  # its values contain the new names
     if is_protobuf_json or not is_same_schema(newer, reader):
         return newer.content
     return await run_schema_work(partial(with_names_of, reader.content, newer.content), reader.content.text, newer.content.text)

@@ -3,7 +3,8 @@
 Such a query reads its source as the history of a table, in which each record replaces the row of its key. It has one rule: **a
 record that gives no row deletes its key.** That covers a tombstone, and a record that the filter drops.
 
-A record that cannot be decoded says nothing about its key, so it leaves the row as it is. It is counted as in other queries.
+A record that cannot be decoded says nothing about its key, so it leaves the row as it is. It is counted as in other queries. But
+one that is only over a limit may be a valid deletion, so the query fails at it. Resuming the query deletes its key.
 
 The operator has no state, so it cannot know whether a key had a row. The output topic therefore also gets tombstones for keys
 that it never had.
@@ -15,12 +16,13 @@ from typing import Any, Final
 
 from ayder.model.records import TOMBSTONE_HEADER
 from ayder.schemas.decoding import Codec
-from ayder.schemas.errors import Undecodable
+from ayder.schemas.errors import OverLimit, Undecodable
 from ayder.streams.continuous.copying_query import CopyingQuery
 from ayder.streams.continuous.spec import StreamQuery
-from ayder.streams.continuous.steps import MAX_TABLE_KEY_BYTES, OutRow, row_timestamp
+from ayder.streams.continuous.steps import MAX_TABLE_KEY_BYTES, OutRow, StepTooLarge, row_timestamp
 from ayder.streams.fields.omissions import Omissions
 from ayder.streams.machine import ERASED, Batch
+from ayder.streams.sources.version_guard import accepted_record, record_acceptance
 
 _TOMBSTONE: Final = (TOMBSTONE_HEADER, b"1")
 
@@ -28,8 +30,10 @@ _TOMBSTONE: Final = (TOMBSTONE_HEADER, b"1")
 class UpsertingQuery(CopyingQuery):
     """A ``ContinuousMachine`` (``steps.py``) that writes a row or a deletion for each record."""
 
-    def __init__(self, spec: StreamQuery, codec: Codec) -> None:
+    def __init__(self, spec: StreamQuery, codec: Codec, reason: str | None = None) -> None:
+        """``reason`` is that of the running query. Without it, as in a preview, a record over a limit is only counted."""
         super().__init__(spec, codec)
+        self._reason = reason
         self.takes_keys = True
         self.merges_by_timestamp = False  # the record that was appended last wins, whatever its producer's clock says
         self.without_key = Omissions(explain=False)
@@ -44,21 +48,38 @@ class UpsertingQuery(CopyingQuery):
                 self.stopped_by = "step"
                 break
 
+            if value is not ERASED and not self._apply(batch, index):
+                self.stopped_by = "step"
+                break
             consumed += 1
-            if value is ERASED:
-                continue
-            try:
-                record = self._matching_record(batch, index)
-            except Undecodable as error:
-                self._count_undecodable(batch, index, error)
-                continue
-            if record is None:
-                self._delete(batch, index)
-            else:
-                self._add_record(batch, index, record)
 
         self.counters.records_in += consumed
         return consumed
+
+    def _apply(self, batch: Batch, index: int) -> bool:
+        """Write a record's row or deletion. Return false if the query will fail at it, once the earlier rows are committed."""
+        assert batch.keys is not None
+        try:
+            record = self._matching_record(batch, index)
+        except Undecodable as error:
+            if not isinstance(error, OverLimit) or self._reason is None or not batch.keys[index]:
+                self._count_undecodable(batch, index, error)
+                return True
+            position = (batch.partition, batch.first_offset + index)
+            if position != accepted_record(self._reason):
+                if self.has_effects:
+                    return False
+                raise StepTooLarge(
+                    f"a record is too large or complex for the query to tell whether it deletes its key: {error}; none was "
+                    f"skipped. If you resume the query, {record_acceptance(*position, self._reason)}"
+                ) from None
+            self._count_undecodable(batch, index, error)
+            record = None
+        if record is None:
+            self._delete(batch, index)
+        else:
+            self._add_record(batch, index, record)
+        return True
 
     def _matching_record(self, batch: Batch, index: int) -> dict[str, Any] | None:
         """Return the decoded record, or ``None`` if it gives no row. Raises ``Undecodable``."""
@@ -75,6 +96,8 @@ class UpsertingQuery(CopyingQuery):
     def _add_record(self, batch: Batch, index: int, record: dict[str, Any]) -> None:
         value = self._row_of(batch, index, record)
         row = self._change(batch, index, value)
+        if self._select_fields is None:
+            row = row._replace(original=batch.values[index])
         is_missing_from_table = self._has_table and row.table_key is None
         if not row.key or is_missing_from_table:
             reason = f"a key of {len(row.key):,} bytes" if row.key else "no key"

@@ -31,12 +31,26 @@ from ayder.schemas.versions.subjects import Registered, SchemaContent
 
 _ACCEPTANCE: Final = re.compile(r"schema versions up to id (\d+) are accepted$")
 """The end of a query's ``reason``. It is stored and parsed: never reword it."""
+_RECORD_ACCEPTANCE: Final = re.compile(r"the key of record (\d+):(\d+) is deleted(, and schema versions .*)?$")
+"""The same, for a query by record key that has stopped at a record (``streams/continuous/upserting_query.py``)."""
 
 
 def reason_after_resume(reason: str) -> str:
     """Return the part of a stopped query's ``reason`` that it keeps when it is paused or resumed."""
-    match = _ACCEPTANCE.search(reason)
+    match = _RECORD_ACCEPTANCE.search(reason) or _ACCEPTANCE.search(reason)
     return match[0] if match else ""
+
+
+def record_acceptance(partition: int, offset: int, reason: str) -> str:
+    """Return the end of the ``reason`` of a query that stops at a record. It keeps the schemas that ``reason`` has accepted."""
+    match = _ACCEPTANCE.search(reason)
+    return f"the key of record {partition}:{offset} is deleted" + (f", and {match[0]}" if match else "")
+
+
+def accepted_record(reason: str) -> tuple[int, int] | None:
+    """Return the partition and offset of the record that no longer stops a running query with this ``reason``."""
+    match = _RECORD_ACCEPTANCE.search(reason)
+    return (int(match[1]), int(match[2])) if match else None
 
 
 def accepted_id(reason: str) -> int:

@@ -26,7 +26,10 @@ def test_values_are_decoded_and_failures_are_reported(cli, node, tmp_path):
     assert result.code == 1 and "offset 0 of partition 0" in result.err
     assert [list(document) for document in result.documents] == [["_error", "_value_b64"], ["cents"]]
     (tmp_path / "v2.avsc").write_text(json.dumps({**schema, "fields": [{"name": "tip", "type": "long", "default": 0}]}))
+    assert "pin it" in cli("schema", "put", "fare", str(tmp_path / "v2.avsc")).err
+    cli("api", "PUT", "/broker/topics/fares/schema", '{"name":"fare","encoding":"binary","version":1}')
     assert "another meaning" in cli("schema", "put", "fare", str(tmp_path / "v2.avsc")).err
+    cli("topic", "set", "fares", "--schema", "fare", "--encoding", "binary")
     assert cli("consume", "fares", "--decode", "--from", "-1").documents == [{"tip": 0}], "the fare did not become a tip"
 
 
@@ -51,9 +54,10 @@ def test_a_copy_that_may_change_meaning_warns_even_if_quiet(cli, node, encoding,
     name = f"copied-{encoding}"
     with Client(node, token="dev") as client:
         register(client, name, "a", "b")
-        client.api("POST", "/broker/topics", {"name": name, "schema": {"name": name, "encoding": encoding}})
+        client.api("POST", "/broker/topics", {"name": name, "schema": {"name": name, "encoding": encoding, "version": 1}})
         client.topic(name).send(value)
         register(client, name, "b", "a")
+        client.api("PUT", f"/broker/topics/{name}/schema", {"name": name, "encoding": encoding})
     result = cli("produce", name, "--json", "-q", stdin=cli("consume", name, "-o", "json").out)
     assert result.code == 0
     assert ("may change their meaning" in result.err) == (encoding == "binary")

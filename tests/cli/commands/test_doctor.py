@@ -15,7 +15,9 @@ import pytest
 
 from ayder.cli.commands.admin.diagnosis import findings
 from ayder.cli.commands.admin.doctor import _inspect_machine
+from ayder.client import Client
 from tests.cli.conftest import Cli
+from tests.support.server import Server
 
 GIB = 1 << 30
 DAY_S = 86_400
@@ -258,3 +260,17 @@ def test_a_disk_that_is_too_full_to_time_a_sync_is_still_examined(tmp_path: Path
     monkeypatch.setattr("ayder.node.monitoring.host_info.sync_times", fail)
     inputs = _inspect_machine(argparse.Namespace(data=str(tmp_path), config=None))
     assert "space" in {finding.subject for finding in findings(inputs)}
+
+
+@pytest.mark.slow
+def test_avro_topics_with_bytes_whose_kind_of_json_is_undecided_are_listed(cli, tmp_path):
+    with Server(tmp_path, cluster__raise_feature_level="manual") as server, Client(server.start(), token="dev") as client:
+        for name, kind in [("simple", "long"), ("blob", "bytes")]:
+            schema = {"type": "record", "name": "R", "fields": [{"name": "bytes", "type": ["null", kind]}]}
+            client.api("PUT", f"/schemas/{name}", {"type": "avro", "schema": schema})
+        for name in ("simple", "undecided", "decided"):
+            client.topic(name).create(1, schema={"name": "simple"})
+        client.api("PUT", "/broker/topics/undecided/schema", {"name": "blob", "version": 1})
+        client.api("PUT", "/broker/topics/decided/schema", {"name": "blob", "encoding": "avro-json"})
+        results = map(json.loads, cli("doctor", "--json", "-s", server.url).out.splitlines())
+    assert [result["text"].split()[1] for result in results if result["subject"] == "encodings"] == ["undecided"]

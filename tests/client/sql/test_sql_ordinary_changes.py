@@ -55,7 +55,7 @@ def test_other_undecodable_records_are_still_errors(pipe, message):
 def test_24_00_keeps_its_value(pipe, query):
     pipe.into.create(1)
     for topic in (pipe.source, pipe.into):
-        set_schema(pipe, topic, record(("closes", TIME)), "json")
+        set_schema(pipe, topic, record(("closes", TIME)), "avro-json")
     pipe.send({"closes": 86_400_000})
     assert rows(pipe) == [{"closes": "24:00:00.000"}]
     pipe.run(query)
@@ -65,7 +65,7 @@ def test_24_00_keeps_its_value(pipe, query):
 def test_a_later_time_is_copied_as_text_or_not_at_all(pipe):
     pipe.into.create(1)
     for topic in (pipe.source, pipe.into):
-        set_schema(pipe, topic, record(("closes", TIME)), "json")
+        set_schema(pipe, topic, record(("closes", TIME)), "avro-json")
     pipe.send({"closes": 90_000_000})
     with pytest.raises(Invalid, match="declare the field's type as VARCHAR"):
         pipe.run()
@@ -76,13 +76,14 @@ def test_a_later_time_is_copied_as_text_or_not_at_all(pipe):
 def test_a_record_that_the_newest_version_cannot_read_has_its_own_fields(pipe):
     set_schema(pipe, pipe.source, record(("id", "long"), ("old", "long")), "binary")
     pipe.send(b"\2\4")
+    pipe.client.api("PUT", f"/broker/topics/{pipe.source.name}/schema", {"name": pipe.name, "encoding": "binary", "version": 1})
     set_schema(pipe, pipe.source, record(("id", "long"), ("new", "long")), "binary")
     assert rows(pipe) == [{"id": 1, "new": None, "old": 2}]
     pipe.run()
     assert pipe.output() == [{"id": 1, "new": None, "old": 2}]
 
 
-def test_the_warning_about_a_short_decimal_says_how_to_read_it_as_bytes(pipe, caplog):
+def test_a_short_decimal_is_read_as_bytes_only_if_its_source_says_so(pipe):
     def prices():
         lines = pipe.client.api("GET", f"/broker/topics/{pipe.into.name}/export").body.splitlines()
         return [json.loads(line, parse_float=Decimal)["price"] for line in lines]
@@ -91,8 +92,8 @@ def test_the_warning_about_a_short_decimal_says_how_to_read_it_as_bytes(pipe, ca
     set_schema(pipe, pipe.into, record(("price", PRICE)), "json")
     pipe.send({"price": "1"})
     pipe.run()
-    assert prices() == [1] and "give the source topic its Avro schema" in caplog.text
+    assert prices() == [1]
 
-    set_schema(pipe, pipe.source, record(("price", PRICE)), "json")
+    set_schema(pipe, pipe.source, record(("price", PRICE)), "avro-json")
     pipe.run(group=f"{pipe.name}.again")
     assert prices() == [1, Decimal("0.49")]

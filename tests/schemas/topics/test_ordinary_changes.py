@@ -16,7 +16,7 @@ from ayder.schemas.versions.history import UNDATED
 from ayder.schemas.versions.subjects import Registered, SchemaContent
 from tests.schemas.evolving_topic import COPY, create, exported, send
 from tests.schemas.orders import put as register
-from tests.schemas.orders import record
+from tests.schemas.orders import put_while_pinned, record
 from tests.streams.stream_requests import put, records, until_read
 from tests.support.in_process import running
 
@@ -83,14 +83,15 @@ PROTO = 'syntax = "proto3"; message M { int64 id = 1; string user_name = 2; }'
 )
 async def test_unframed_json_is_plain_in_a_topic_without_a_schema(topic, kind, schema, stored, decoded):
     async with running() as client:
-        await create(client, schema, kind, encoding="json")
+        await create(client, schema, kind, encoding="avro-json" if kind == "avro" else "json")
         await send(client, json.dumps(stored).encode())
         await fail_next_job(client)
         if topic == "t":
             await client.call("DELETE", "/broker/topics/t/schema", ok=200)
         await check_every_way(client, topic, [stored])
 
-        decode = {"type": kind, "schema": "s", "encoding": "json", "proto_names": kind == "proto"}
+        encoding = "avro-json" if (kind, topic) == ("avro", "dead") else "json"  # ``t`` remembers its kind of JSON
+        decode = {"type": kind, "schema": "s", "encoding": encoding, "proto_names": kind == "proto"}
         explicit = {"source": {"topic": topic, "decode": decode}, "transform": {"emit_rows": 1}}
         assert (await client.post("/broker/query", explicit))["rows"] == [decoded]
 
@@ -145,7 +146,7 @@ async def test_a_record_that_the_newest_version_cannot_read_has_its_own_fields(c
     async with running() as client:
         await create(client, record(("id", "long"), ("v", kind)), encoding=encoding, framing=framing)
         stored = [await send(client, row) for row in rows]
-        await register(client, "s", newer, compatibility="none")
+        await put_while_pinned(client, "s", newer, compatibility="none")
         plain = [json.loads(value) for value in stored if value.startswith(b"{")]
         await check_every_way(client, "t", rows)
         await fail_next_job(client)
@@ -248,16 +249,15 @@ async def warnings_of(client, name, schema):
 
 
 @pytest.mark.slow
-async def test_a_decimals_default_that_is_written_as_text_gets_a_warning():
+async def test_a_new_version_is_rejected_if_a_decimals_default_spells_a_number():
     line = {"type": "record", "name": "Line", "fields": [{"name": "price", "type": PRICE}]}
     cases = [
-        (PRICE, "0.00", 'Order.d: the default "0.00" means 8083333.60'),
-        (PRICE, "0", '"0" means 0.48'),
-        (PRICE, "00", '"00" means 123.36'),
-        (PRICE, "n/a", '"n/a" means'),
-        (PRICE, "1" * 200, "is not the number that it spells"),
-        ([PRICE, "null"], "-1", '"-1" means'),
-        ({**PRICE, "type": "fixed", "name": "Money", "size": 5}, "12.50", "means 2112952865.76"),
+        (PRICE, "0.00", "Order.d"),
+        (PRICE, "0", "Order.d"),
+        (PRICE, "0,00", "Order.d"),
+        (PRICE, "1" * 200, "Order.d"),
+        ([PRICE, "null"], "-1", "Order.d"),
+        ({**PRICE, "type": "fixed", "name": "Money", "size": 5}, "12.50", "Order.d"),
         ({"type": "array", "items": line}, [{"price": "1.5"}], "Order.d[0].price"),
         (PRICE, "\0", None),
         (PRICE, "d", None),
@@ -267,8 +267,8 @@ async def test_a_decimals_default_that_is_written_as_text_gets_a_warning():
     ]
     async with running() as client:
         for number, (kind, default, expected) in enumerate(cases):
-            warnings = await warnings_of(client, f"s{number}", record(("d", kind, default)))
-            assert [expected in warning for warning in warnings] == ([True] if expected else []), (default, warnings)
+            response = await register(client, f"s{number}", record(("d", kind, default)), ok=422 if expected else 200)
+            assert response.get("path") == expected, default
 
 
 async def test_a_float_that_becomes_a_double_gets_a_warning():

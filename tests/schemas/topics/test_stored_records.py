@@ -13,6 +13,7 @@ from ayder.schemas.versions.history import EndedSetting
 from ayder.schemas.versions.past_settings import PastSettings
 from tests.schemas.evolving_topic import COPY, ORDER, PRICED, SWAPPED, check_every_path, create, exported, send
 from tests.schemas.orders import put as register
+from tests.schemas.orders import put_while_pinned
 from tests.streams.stream_requests import put, records, until_read
 from tests.support.in_process import running, scoped_tokens
 from tests.support.lives import node_on_disk
@@ -100,11 +101,11 @@ async def test_explicit_options_ignore_earlier_settings():
 async def test_records_from_before_the_first_schema_are_read_with_it(steps, setting):
     async with running() as client:
         for step in steps:
-            await (send(client, step) if isinstance(step, bytes) else register(client, "s", step))
+            await (send(client, step) if isinstance(step, bytes) else put_while_pinned(client, "s", step))
         await set_schema(client, **setting)
         await check_every_path(client, [AVRO_ORDER], [ORDER])
 
-        await register(client, "s", SWAPPED.replace('"long"', '["long","null"]'))
+        await put_while_pinned(client, "s", SWAPPED.replace('"long"', '["long","null"]'))
         await set_schema(client, framing="confluent")
         await check_every_path(client, [AVRO_ORDER], [ORDER])
 
@@ -145,7 +146,7 @@ async def test_dead_letters_and_redriven_jobs_are_decoded_like_their_originals(d
         await client.post("/broker/topics", {"name": "dead", "partitions": 1, "schema": dead_setting})
         await put(client, "q", {**COPY, "source": {"topic": "dead"}})
         await send(client, ORDER)
-        await register(client, "s", SWAPPED)
+        await put_while_pinned(client, "s", SWAPPED)
         await fail_next_job(client)
         await client.post(f"{QUEUE}/redrive", {})
         await fail_next_job(client)
@@ -164,7 +165,7 @@ async def test_dead_letters_and_redriven_jobs_are_decoded_like_their_originals(d
 async def test_a_forwarded_job_is_decoded_as_a_new_record():
     async with running() as client:
         await create(client, PRICED)
-        await register(client, "s", SWAPPED)
+        await put_while_pinned(client, "s", SWAPPED)
         line = {"value_b64": base64.b64encode(SWAPPED_ORDER).decode(), "headers": {"ayder-first-written": "1 1"}}
         await client.post("/broker/topics/t/produce-ndjson?format=records", line)
         assert await exported(client) == [ORDER]

@@ -246,7 +246,7 @@ async def test_a_schema_is_set_shown_and_cleared() -> None:
         await client.post("/broker/topics/t/produce", b"anything")
         assert "schema" not in await client.get("/broker/topics/t")
         await put(client, "order", V1)
-        shown = {"name": "order", "version": None, "encoding": "json", "framing": "none"}
+        shown = {"name": "order", "version": None, "encoding": "plain-json", "framing": "none"}
         body = (await client.call("PUT", "/broker/topics/t/schema", {"name": "order"}, ok=200)).json()
         assert body == {"ok": True, "topic": "t", "schema": shown, "changed": True}
         assert (await client.call("PUT", "/broker/topics/t/schema", {"name": "order"}, ok=200)).json()["changed"] is False

@@ -1,11 +1,14 @@
 """A write that races with a change of its topic's schema is validated, encoded and decoded with the same schema."""
 
 import contextlib
+from functools import partial
+from unittest import mock
 
 import pytest
 import trio
 import trio.testing
 
+from ayder.schemas import registry
 from tests.schemas.evolving_topic import ORDER, PRICED, SWAPPED, create, exported, send
 from tests.schemas.orders import put as register
 from tests.schemas.orders import record
@@ -24,7 +27,8 @@ async def client():
         await register(client, "swapped", SWAPPED)
         await register(client, "one", record(("qty", "long")))
         await client.post("/broker/topics", {"name": "in", "partitions": 1})
-        yield client
+        with mock.patch.object(registry, "ambiguity", return_value=None):  # only an ambiguous version reveals a race
+            yield client
 
 
 @contextlib.contextmanager
@@ -120,8 +124,8 @@ async def test_a_query_encodes_its_rows_again_after_a_change(client, change, mon
     row_check = type(client.node.streams.row_check)
     stored_form = row_check.stored_form
 
-    async def encode_then_change(self, spec, rows):
-        result = await stored_form(self, spec, rows)
+    async def encode_then_change(self, spec, rows, *originals):
+        result = await stored_form(self, spec, rows, *originals)
         if rows:
             monkeypatch.undo()
             await change(client)
@@ -158,7 +162,7 @@ async def test_a_record_behind_a_new_version_is_validated_with_that_version(clie
     await by_request(client)
     async with trio.open_nursery() as nursery:
         with stalled(client, only_with=b"directory") as is_stalled:
-            nursery.start_soon(register, client, "s", record(("qty", "long")))
+            nursery.start_soon(partial(register, client, "s", record(("note", "string")), compatibility="none"))
             await until(is_stalled)
             await until_held(client, rejected, nursery)
     assert client.node.broker.topic("t").partitions[0].next_offset == 1

@@ -14,7 +14,7 @@ from ayder.schemas.versions.history import SchemaHistory
 from ayder.schemas.versions.subjects import Registered, SchemaContent
 from tests.schemas.evolving_topic import COPY, ORDER, PRICED, SOLD, SWAPPED, check_every_path, create, exported, send
 from tests.schemas.orders import put as register
-from tests.schemas.orders import record
+from tests.schemas.orders import put_while_pinned, record
 from tests.streams.stream_requests import put, records, until_read
 from tests.support.in_process import running
 from tests.support.waiting import until
@@ -44,7 +44,7 @@ async def test_random_histories_read_the_same_on_every_path(seed):
         await put(client, "q", SOLD)
         for number in range(20 if seed == 2 else 5):
             schema = {**schema, "fields": evolve(generator, schema["fields"], number)}
-            await register(client, "s", json.dumps(schema))
+            await put_while_pinned(client, "s", json.dumps(schema))
             for _ in range(generator.randint(1, 4)):
                 value, data = {field["name"]: generator.randrange(3) for field in schema["fields"]}, io.BytesIO()
                 written.append((schema, value := {**value, "qty": len(written) + 1}))
@@ -82,9 +82,9 @@ async def test_records_keep_the_version_that_their_topic_required(storage):
 async def test_a_value_that_fits_its_version_is_not_tried_with_another():
     async with running() as client:
         await create(client, record(("qty", "long")))
-        await register(client, "s", record(("other", "long")), compatibility="none")
+        await put_while_pinned(client, "s", record(("other", "long")), compatibility="none")
         await send(client, {"other": 5})
-        await register(client, "s", record(("qty", "long"), ("more", "long", 0)))
+        await put_while_pinned(client, "s", record(("qty", "long"), ("more", "long", 0)))
         assert await exported(client) == [{"other": 5}]
 
 
@@ -134,7 +134,7 @@ async def test_a_continuous_query_reads_a_newer_version(kind, framing):
         await create(client, WIDENED[kind][0], kind, framing=framing)
         await put(client, "q", SOLD)
         await send(client, {"qty": 1})
-        await register(client, "s", WIDENED[kind][1], kind=kind)
+        await put_while_pinned(client, "s", WIDENED[kind][1], kind=kind)
         await send(client, {"amount": 1 << 40})
         assert (await until_read(client, "q"))["undecodable"] == 0
         assert await records(client, "out") == [{"qty": 1}, {"qty": 1 << 40}]
@@ -238,10 +238,10 @@ async def test_a_version_that_misreads_an_old_producer_names_the_field(between):
     async with running() as client:
         await create(client, record(("id", "long"), ("email", "string")))
         for number in range(between):
-            await register(
+            await put_while_pinned(
                 client, "s", record(("id", "long"), ("a", "double", 0), ("b", "double", 0), (f"c{number}", "double", 0))
             )
-        (warning,) = (await register(client, "s", NICKNAME))["warnings"]
+        (warning,) = (await put_while_pinned(client, "s", NICKNAME))["warnings"]
         assert "values of version 1 can" in warning
         assert "(fields: 'nickname')" in warning
 

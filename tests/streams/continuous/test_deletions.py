@@ -6,6 +6,7 @@ from ayder.streams.continuous.deletions import MAX_REMEMBERED_KEYS
 from tests.streams.latest_tables import TABLE, TOMBSTONE, record, rows, send
 from tests.streams.stream_requests import put, suspended, until_read
 from tests.support.in_process import running
+from tests.support.waiting import until
 
 A_IS_1 = {"field": "a", "op": "eq", "value": 1}
 FILTER = {"source": {"topic": "t"}, "filter": A_IS_1, "into": {"topic": "out"}}
@@ -124,3 +125,27 @@ async def test_a_filter_that_does_not_know_its_keys_warns_of_every_skipped_tombs
         await send(client, record(b"%d" % (count - 1), None))
         [warning] = (await until_read(client, "q"))["warnings"]
         assert "tombstones were skipped" in warning
+
+
+async def test_a_large_record_can_delete_its_key():
+    async with running(**ONE_PARTITION) as client:
+        await send(client, record(b"ann", MATCH), record(b"ann", b'{"a":0,"text":"%b"}' % (b"x" * (1 << 20))))
+        await put(client, "q", UPSERTS)
+        assert (await until_read(client, "q"))["undecodable"] == 0
+        assert await rows(client) == {}
+
+
+@pytest.mark.parametrize("extra", [b"[%b0]" % (b"0," * 90_000), b"[" * 2000 + b"]" * 2000, b"1e" + b"9" * 30], ids=len)
+async def test_a_query_by_record_key_fails_at_a_record_over_a_limit_until_it_is_resumed(extra):
+    over_limit = b'{"a":0,"b":%b}' % extra
+    async with running(**ONE_PARTITION) as client:
+        await send(client, *[record(key, value) for value in (MATCH, over_limit) for key in (b"ann", b"bob")])
+        await put(client, "q", UPSERTS)
+        stream = client.node.broker.state.streams.by_name["q"]
+        for offset, keys in [(2, [b"ann", b"bob"]), (3, [b"bob"])]:
+            await until(lambda: "If you resume" in stream.reason)
+            assert f"record 0:{offset}" in stream.reason
+            assert list(await rows(client)) == keys
+            await client.post("/streams/q/resume")
+        await until_read(client, "q")
+        assert await rows(client) == {}

@@ -13,7 +13,7 @@ from ayder.streams.continuous.plan import build_machine, decode_spec, inputs_of
 from ayder.streams.continuous.runner import read_round
 from tests.schemas.evolving_topic import COPY, create, exported, send
 from tests.schemas.orders import put as register
-from tests.schemas.orders import record
+from tests.schemas.orders import put_while_pinned, record
 from tests.streams.stream_requests import put, records, table, until_read
 from tests.support.in_process import running
 from tests.support.task_meter import metered
@@ -135,8 +135,8 @@ async def test_a_query_warns_of_only_the_fields_that_it_uses_or_returns():
         for index, (query, _) in enumerate(USES):
             into = {name: f"q{index}" if name in ("kv", "topic") else value for name, value in query["into"].items()}
             await put(client, f"q{index}", {**query, "into": into})
-        await register(client, "s", order(number("cents", "amount")))
-        await register(client, "s", order(number("net", "cents")))
+        await put_while_pinned(client, "s", order(number("cents", "amount")))
+        await put_while_pinned(client, "s", order(number("net", "cents")))
 
         for index, (query, fields) in enumerate(USES):
             named = [warning.split("'")[3] for warning in await missing(client, f"q{index}")]
@@ -186,7 +186,7 @@ async def test_a_query_stops_once_for_each_removed_field(kind, framing):
         return proto(" ".join(f"optional int64 {name} = {numbers[name]};" for name in names))
 
     async def change(*names):
-        await register(client, "s", version(*names), kind=kind)
+        await put_while_pinned(client, "s", version(*names), kind=kind)
         await send(client, dict.fromkeys(("id", *names), 1))
         return await settle(client)
 
@@ -253,7 +253,7 @@ async def calls_to_read_everything(client, name):
     state = client.node.broker.state
     streams = client.node.streams
     spec = decode_spec(state.streams.by_name[name].spec)
-    machine = await build_machine(spec, streams.schemas, accepted_id=0)
+    machine = await build_machine(spec, streams.schemas, reason="")
     for is_counted in (False, True):
         inputs = inputs_of(state, spec)
         with metered(calls=is_counted, c_calls=True) as work:

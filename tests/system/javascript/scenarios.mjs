@@ -155,10 +155,17 @@ export async function largeIntegersKeepTheirDigits() {
   await faked.consume("t", "g", (record) => stop.abort(record.offset), { signal });
   assert.equal(signal.reason, big);
 
-  const text = String.raw`[9007199254740991, -9007199254740993,1234567890123456789.5,1e21,"\":9007199254740993\\",${big}]`;
+  const text = String.raw`[9007199254740991, -9007199254740993,0.10000000000000001,1e21,"\":9007199254740993\\",${big}]`;
   await client.kv(topic).put("k", text);
   const parsed = JSON.parse(text).with(1, -9007199254740993n).with(5, big);
   assert.deepEqual((await client.kv(topic).get("k")).json(), parsed);
+
+  await client.kv(topic).put("k", "[123456789012345678.91,12.500000000000000000,1234567890123456789.0]");
+  const [fraction, short, whole] = (await client.kv(topic).get("k")).json();
+  assert.deepEqual([String(fraction), short, whole], ["123456789012345678.91", 12.5, 1234567890123456789n]);
+  assert.throws(() => fraction + 1, TypeError);
+  await client.kv(topic).put("k", { fraction });
+  assert.equal((await client.kv(topic).get("k")).text(), '{"fraction":123456789012345678.91}');
 }
 
 export async function aNodeThatIsMoreThanOneReleaseAwayIsNoticed() {

@@ -159,13 +159,20 @@ class Topic:
         body = {"type": self.language, "schema": writer_for(self.language, layout).text}
         if layout.has_required_field or (self.language == "proto" and layout is NEW_VERSIONS["retyped"]):
             body["compatibility"] = "none"
+        is_followed = self.format == "avro_binary" and self.setting is not None and "version" not in self.setting
+        if is_followed:  # or a version that old bytes also fit would be rejected
+            self.request("PUT", f"/broker/topics/{self.name}/schema", self.setting | {"version": 1})
         schema_id = self.request("PUT", f"/schemas/{name}", body)["id"]
+        if is_followed:
+            self.request("PUT", f"/broker/topics/{self.name}/schema", self.setting)
         if is_used:
             self._layout = layout
             self._schema_id = schema_id
 
     def _set_schema(self, name, **more):
         self.setting = {"name": name, "encoding": self._encoding, "framing": self._framing, **more}
+        if (self.language, self._encoding) == ("avro", "json"):  # the writers follow the specification
+            self.setting["encoding"] = "avro-json"
         self.request("PUT", f"/broker/topics/{self.name}/schema", self.setting)
 
     def _produce(self, age):

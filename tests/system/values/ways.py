@@ -61,7 +61,7 @@ def _create(topic, suffix, setting=None):
     return name
 
 
-def _run_cli(topic, *arguments, stdin=b""):
+def run_cli(topic, *arguments, stdin=b""):
     """Run a command in this process, and return its exit code, output and error output."""
     out = io.TextIOWrapper(io.BytesIO(), "utf-8", write_through=True)
     err = io.StringIO()
@@ -89,7 +89,7 @@ def _client_warnings():
 
 
 def consume(topic):
-    _, out, err = _run_cli(topic, "consume", topic.name, *(["--decode"] if topic.has_had_schema else []))
+    _, out, err = run_cli(topic, "consume", topic.name, *(["--decode"] if topic.has_had_schema else []))
     assert out, err
     reading = Reading(warnings=err.splitlines())
     for number, row in zip(topic.stored, map(parse_json, out.splitlines()), strict=True):
@@ -276,8 +276,8 @@ def redrive(topic):
 def copy(topic):
     """``ayder consume -o json | ayder produce --json -q``, into a topic with the source's setting."""
     name = _create(topic, "copy", topic.setting)
-    _, records, consume_err = _run_cli(topic, "consume", topic.name, "-o", "json")
-    code, _, produce_err = _run_cli(topic, "produce", name, "--json", "-q", stdin=records)
+    _, records, consume_err = run_cli(topic, "consume", topic.name, "-o", "json")
+    code, _, produce_err = run_cli(topic, "produce", name, "--json", "-q", stdin=records)
     reading = _exported(topic, name)
     reading.warnings = (consume_err + produce_err).splitlines()
     reading.failure = produce_err if code else ""

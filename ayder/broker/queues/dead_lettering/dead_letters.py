@@ -33,7 +33,7 @@ from ayder.model.commands import QUEUE_OPS, RUN, Condition, EndsAt, Guard, Lease
 from ayder.model.errors import AyderError, ErrorCode
 from ayder.model.origin import FIRST_WRITTEN, Origin, origin_in
 from ayder.model.queue_ops import QUEUE_HEAD, QueueOp, QueueOpKind, encode_op
-from ayder.model.records import TOMBSTONE_HEADER, Record, partition_of, partition_uid
+from ayder.model.records import NO_VALUES, TOMBSTONE_HEADER, Record, partition_of, partition_uid
 from ayder.model.redriven import FROM_PRODUCER, ONLY_FOR
 from ayder.model.runs import decode_headers, encode_headers, encode_records
 from ayder.storage.interface import KvDamaged, LogStore
@@ -334,7 +334,8 @@ class DeadLetterWriter:
             return len(held)
         dead = self._state.catalogue.by_id.get(queue.topic_id)
         moved = {at for at, record in enumerate(held) if have_failed or (dead is not None and record.came_from(target, dead))}
-        write = TopicWrite(target, [record.value for record in held], moved=moved)
+        deletions = {at for at, record in enumerate(held) if record.value in NO_VALUES and record.is_tombstone}
+        write = TopicWrite(target, [record.value for record in held], moved=moved, deletions=deletions)
         try:
             await self.topic_rules.admit(write)
         except AyderError:

@@ -15,15 +15,19 @@ import argparse
 import errno
 import json
 import time
+from collections.abc import Iterator
 from contextlib import suppress
+from functools import cache
 from typing import Any, Final
 
 from ayder.cli.commands.admin.diagnosis import PROBLEM, Finding, findings
 from ayder.cli.exit_codes import DONE, REFUSED, UNAVAILABLE, CommandExit, UsageError
 from ayder.cli.remote.direct import NoResponse, get
-from ayder.cli.remote.listing import print_json
+from ayder.cli.remote.listing import paginate, print_json
 from ayder.cli.remote.session import Node
 from ayder.cli.runner import Options
+from ayder.client.errors import AyderError
+from ayder.formats.avro_types import has_bytes
 
 _ENDPOINTS: Final = {
     "checkup": "/admin/checkup?members=1",
@@ -115,6 +119,8 @@ def _inspect_node(options: Options) -> dict[str, Any]:
                 status, body = get(url, path, node.target.token, timeout_s=timeout_s)
                 if status == 200:
                     data[name] = json.loads(body)[name]
+        with suppress(AyderError):
+            data["undecided_topics"] = list(_undecided_topics(node))
     if "nodes" in data:
         data["archive_keeps_versions"] = data["nodes"].get("archive_keeps_versions", False)  # only the leader knows
         data["nodes"] = data["nodes"]["nodes"]
@@ -122,6 +128,21 @@ def _inspect_node(options: Options) -> dict[str, Any]:
     if "member_reports" in about:
         data["reports"] = [about, *about["member_reports"]]
     return data | about | _sync_times(data.get("history"))
+
+
+def _undecided_topics(node: Node) -> Iterator[dict[str, Any]]:
+    """Yield the Avro topics with decimals or bytes whose owner has not chosen between the two kinds of JSON."""
+
+    @cache
+    def needs_choice(name: str, version: int | None) -> bool:
+        schema = node.get("schemas", name) if version is None else node.get("schemas", name, "versions", str(version))
+        return schema["type"] == "avro" and has_bytes(schema["schema"])
+
+    for topic in paginate(node, "/broker/topics", "topics"):
+        setting = topic.get("schema")
+        with suppress(AyderError):  # the token may not read this schema
+            if setting is not None and setting["encoding"] == "json" and needs_choice(setting["name"], setting["version"]):
+                yield topic
 
 
 def _sync_times(history: dict[str, Any] | None) -> dict[str, list[float]]:

@@ -7,6 +7,7 @@ const UTF8 = new TextDecoder("utf-8", { fatal: true, ignoreBOM: true });
 const OPAQUE_TYPES = [Map, Set, Promise, Blob, ArrayBuffer];
 /** The types that lose nothing in JSON although they have no enumerable property. */
 const COMPLETE_TYPES = ["Object", "Number", "String", "Boolean"];
+const DOUBLE_DIGITS = 17;
 const STRING_OR_NUMBER = /"[^"\\]*(?:\\.[^"\\]*)*"|-?\d[\d.eE+-]*/g;
 
 export class Content {
@@ -18,27 +19,56 @@ export class Content {
     return UTF8.decode(this.value);
   }
 
-  /** Parse the value as JSON. An integer that a number cannot hold exactly becomes a bigint. */
+  /** Parse the value as JSON. An integer that a number cannot hold becomes a bigint, and such a fraction a `LongFraction`. */
   json() {
     const text = this.text();
     const parsed = JSON.parse(text); // also checks the syntax, on which the pattern below relies
-    if (!/(^|[\s:,[])-?\d{16}/.test(text)) return parsed;
-    const isBig = (token) => /^-?\d+$/.test(token) && !Number.isSafeInteger(Number(token));
-    const mark = newIntegerMark();
-    const marked = text.replace(STRING_OR_NUMBER, (token) => (isBig(token) ? `"${mark}${token}"` : token));
+    if (!/(^|[\s:,[])-?(\d{16}|[\d.]{19})/.test(text)) return parsed;
+    const mark = newNumberMark();
+    const marked = text.replace(STRING_OR_NUMBER, (token) => (isTooLong(token) ? `"${mark}${token}"` : token));
     return JSON.parse(marked, (_name, value) => {
       const isMarked = typeof value === "string" && value.startsWith(mark);
-      return isMarked ? BigInt(value.slice(mark.length)) : value;
+      if (!isMarked) return value;
+      const digits = value.slice(mark.length);
+      return /^-?\d+(\.0+)?$/.test(digits) ? BigInt(digits.split(".")[0]) : new LongFraction(digits);
     });
   }
 }
 
+/** A JSON number with more digits than a double has. Like a bigint, it keeps them, and arithmetic on it throws. */
+class LongFraction {
+  constructor(digits) {
+    this.digits = digits;
+  }
+
+  toString() {
+    return this.digits;
+  }
+
+  toJSON() {
+    return this.digits;
+  }
+
+  valueOf() {
+    throw new TypeError(`a number cannot hold ${this.digits}; use a decimal library, or parseFloat() to round it`);
+  }
+}
+
+/** Return whether a JSON token is an unsafe integer, or a fraction with more digits than any double needs. */
+function isTooLong(token) {
+  if (token.startsWith('"')) return false;
+  if (/^-?\d+$/.test(token)) return !Number.isSafeInteger(Number(token));
+  const digits = token.split(/[eE]/)[0].replace(/\D/g, "");
+  const first = digits.search(/[1-9]/);
+  return first >= 0 && /[1-9]/.test(digits.slice(first + DOUBLE_DIGITS));
+}
+
 /**
- * Return a prefix for the strings that stand for big integers while JSON is converted. It is random, so that no data contains it.
+ * Return a prefix for the strings that stand for long numbers while JSON is converted. It is random, so that no data contains it.
  *
  * It is not a constant, because workerd allows no random values while a module loads.
  */
-function newIntegerMark() {
+function newNumberMark() {
   return randomUUID();
 }
 
@@ -61,11 +91,11 @@ function wouldBeEmptied(value) {
   return inherited.some(([name, property]) => property.get && name !== "__proto__");
 }
 
-/** Like JSON.stringify, but keep the digits of a bigint, and refuse what would silently become `null` or `{}`. */
+/** Like JSON.stringify, but keep the digits of a long number, and refuse what would silently become `null` or `{}`. */
 export function stringify(data) {
   let mark;
   const text = JSON.stringify(data, function (name, value) {
-    if (typeof value === "bigint") return (mark ??= newIntegerMark()) + value;
+    if (typeof value === "bigint" || this[name] instanceof LongFraction) return (mark ??= newNumberMark()) + value;
     if (typeof value === "number" && !Number.isFinite(value)) throw new TypeError(`JSON cannot hold ${value}`);
     const isOpaque = OPAQUE_TYPES.some((type) => value instanceof type) || value?.[Symbol.asyncIterator];
     if (isOpaque) throw new TypeError(`JSON cannot hold a ${value.constructor.name}`);
@@ -76,7 +106,7 @@ export function stringify(data) {
     return value;
   });
   if (text === undefined) throw new TypeError(`JSON cannot hold a value of type ${typeof data}`);
-  return mark ? text.replace(RegExp(`"${mark}(-?\\d+)"`, "g"), "$1") : text;
+  return mark ? text.replace(RegExp(`"${mark}([^"]+)"`, "g"), "$1") : text;
 }
 
 export function isBinary(value) {
