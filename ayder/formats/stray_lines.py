@@ -101,7 +101,7 @@ class DocumentFinder:
         self._has_comment = False
 
     def skip(self, count: int) -> None:
-        """Count lines that are known to be whole objects. No line may be open."""
+        """Count lines that are known to be whole records. No line may be open."""
         self._count += count
         self._has_value = True
         self._array_at = None

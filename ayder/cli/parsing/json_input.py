@@ -60,8 +60,7 @@ class LineCheck:
         text = b"\n".join(lines)
         if lines and len(self._head) < _HEAD_BYTES:
             self._head += text[:_HEAD_BYTES] + b"\n"
-        text = text.rstrip(b"\r\n")
-        if not self._held and lines_start_with_objects(text, text.count(b"\n")) and not may_have_comment(text):
+        if not self._held and self._needs_no_check(text.rstrip(b"\r\n")):
             self._finder.skip(len(lines))
             self._released += len(lines)
             return lines
@@ -79,6 +78,14 @@ class LineCheck:
             lines = [line if line.strip() else b"" for line in lines]
         self._released += count
         return lines
+
+    def _needs_no_check(self, text: bytes) -> bool:
+        """Recognise the two common kinds of input without a loop over the lines: JSON objects, and text without brackets."""
+        if lines_start_with_objects(text, text.count(b"\n")):
+            return not may_have_comment(text)
+        if self._is_declared or len(self._head) < _HEAD_BYTES or b"{" in text or b"[" in text:
+            return False
+        return not starts_like_json(self._head)
 
     def _first_stray_line(self, lines: list[bytes]) -> str:
         stray = find_stray_line(lines)
