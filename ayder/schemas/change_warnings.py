@@ -6,6 +6,7 @@ and framing) is replaced. Two problems are found by trying the new version on sa
 * Stored values change. If a ``long`` becomes a ``float``, large numbers are rounded (``versions/value_changes.py``).
 * Values from outdated producers are misread. Binary Avro without a Confluent header, called *unframed*, does not say which
   version wrote it. If two integer fields swap places, old values pass validation with the wrong meaning (``avro/ambiguity.py``).
+  The registry rejects such a version, unless those topics are pinned to another.
 
 Readers try at most ``MAX_WRITERS`` versions on a record, and that many versions count as recent here.
 """
@@ -15,8 +16,7 @@ from __future__ import annotations
 from functools import partial
 
 from ayder.model.commands import TopicSchema
-from ayder.schemas.avro.ambiguity import ambiguity_warning
-from ayder.schemas.avro.ambiguous_text import text_default_warnings
+from ayder.schemas.avro.ambiguity import ambiguity
 from ayder.schemas.registry import SchemaRegistry
 from ayder.schemas.versions.history import MAX_WRITERS
 from ayder.schemas.versions.subjects import SchemaContent
@@ -28,8 +28,6 @@ async def version_warnings(registry: SchemaRegistry, name: str, content: SchemaC
     """Return the warnings about ``content`` as the next version of a schema."""
     warnings = await _outdated_producer_warnings(registry, name, content)
     warnings += await _stored_value_warnings(registry, name, content)
-    if content.type == "avro" and "decimal" in content.text:  # a default such as "0.00" does not mean zero
-        warnings += await in_worker(partial(text_default_warnings, content.text))
     return warnings
 
 
@@ -44,7 +42,7 @@ async def setting_warnings(registry: SchemaRegistry, old: TopicSchema | None, ne
     if writer.name != reader.name:
         return [f"stored records may keep the fields of schema {writer.name!r}, and cannot be decoded if it is deleted"]
 
-    changes = await value_changes(reader.content, [writer], tries_json=old.encoding == "json")
+    changes = await value_changes(reader.content, [writer], tries_json=old.encoding != "binary")
     warnings = [f"stored values may change when read with version {reader.version}: {change}" for change in changes]
     if _is_unframed_binary(old) and _is_unframed_binary(new):
         warnings += await _misreading_warnings(registry, reader.name, reader.content, in_use=[writer.version])
@@ -57,7 +55,7 @@ async def _stored_value_warnings(registry: SchemaRegistry, name: str, content: S
     if latest is None:
         return []
     earlier = await versions_to_try(partial(registry.find, name), latest, content)
-    is_used_as_json = any(setting.encoding == "json" for setting in registry.settings_using(name))
+    is_used_as_json = any(setting.encoding != "binary" for setting in registry.settings_using(name))
     changes = await value_changes(content, earlier, tries_json=is_used_as_json)
     return [f"stored values may change when read with this version: {change}" for change in changes]
 
@@ -89,10 +87,14 @@ async def _misreading_warnings(registry: SchemaRegistry, name: str, content: Sch
     if content.type != "avro" or not old_texts:
         return []
 
-    warning = await in_worker(partial(ambiguity_warning, content.text, old_texts))
-    if warning is None:
+    problem = await in_worker(partial(ambiguity, content.text, old_texts))
+    if problem is None:
         return []
-    return [warning]
+    consequence = (
+        "Stored records keep their meaning, but values that producers still write in that way will be misread once their topic "
+        "uses this version; switch them at the same time, or use Confluent framing"
+    )
+    return [f"{problem}. {consequence}"]
 
 
 def _with_predecessors(versions: list[int]) -> list[int]:

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import re
 from collections.abc import Iterable
+from decimal import Decimal
 from typing import Any, Final
 
 import attrs
@@ -46,6 +47,7 @@ _FRAME_BYTES: Final = 5
 _TRUNCATED: Final = re.compile(r"cannot read (\w+) from <.*>")
 """Matches fastavro's error for a truncated float, double or boolean, which ends with the ``repr`` of its input stream."""
 MAY_BE_FRAMED: Final = 'it may have Confluent framing, which needs "framing": "confluent"'
+_decode_exactly = msgspec.json.Decoder(float_hook=Decimal).decode
 
 
 class _ErrorAtPath(Exception):
@@ -67,7 +69,15 @@ class Unresolvable(Undecodable):
     """A payload matches the writer's schema, but cannot be converted to the reader's."""
 
 
-class TooManyDefaults(Undecodable):
+class MayBeText(Undecodable):
+    """A payload is valid Avro JSON, but a decimal's bytes read as a number, and nobody has said which of the two is meant."""
+
+
+class OverLimit(Undecodable):
+    """A payload may be valid, but it is too large or too complex to decode."""
+
+
+class TooManyDefaults(OverLimit):
     """A payload is valid, but too large once the fields that it omits are filled in."""
 
 
@@ -119,24 +129,27 @@ def check_json_complexity(value: bytes) -> None:
         # There can be 80,000 pieces, so ``_count_parts`` is inlined.
         if sum([len(piece.translate(None, _OTHER_BYTES)) for piece in outside_strings]) <= limit:
             return
-    raise Undecodable(f"too many values: the JSON has more than {limit} strings, or commas, brackets and decimal points")
+    raise OverLimit(f"too many values: the JSON has more than {limit} strings, or commas, brackets and decimal points")
 
 
 def _count_parts(text: bytes) -> int:
     return len(text.translate(None, _OTHER_BYTES))  # deleting the other bytes counts all four kinds in one pass
 
 
-def json_of(text: str | bytes) -> Any:
+def json_of(text: str | bytes, *, exact: bool = False) -> Any:
     """Decode a JSON payload (``bytes``) or schema (``str``), or raise ``Undecodable``.
 
-    The limits on depth and value count apply only to payloads, because stored schemas must remain readable.
+    The limits on depth and value count apply only to payloads, because stored schemas must remain readable. With ``exact``,
+    fractions become ``Decimal`` instead of ``float``.
     """
     if isinstance(text, bytes):
         check_json_complexity(text)
         if nests_too_deeply(text):
-            raise Undecodable(TOO_DEEP)
+            raise OverLimit(TOO_DEEP)
     try:
-        return msgspec.json.decode(text)
+        return _decode_exactly(text) if exact else msgspec.json.decode(text)
+    except ArithmeticError as error:
+        raise OverLimit("a number is out of range") from error
     except (msgspec.DecodeError, UnicodeDecodeError, RecursionError) as error:
         data = text if isinstance(text, bytes) else text.encode(errors="surrogatepass")
         raise Undecodable(f"not JSON: {with_line(describe_value_error(data, error), data)}") from error

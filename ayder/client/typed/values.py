@@ -16,6 +16,8 @@ from functools import lru_cache
 from types import UnionType
 from typing import Annotated, Any, TypeVar, Union, get_args, get_origin, get_type_hints, overload
 
+from ayder.client.typed.long_numbers import may_have_long_fraction, with_exact_decimals
+
 T = TypeVar("T")
 
 
@@ -138,7 +140,8 @@ def decode(value: bytes, into: Any) -> Any:
         if isinstance(into, type) and is_model(into):
             return _decode_model(value, into)
         with suppress(TypeError, ValueError):  # a record with the fields' own names is left to msgspec
-            if _contains_aliased_dataclass(into):
+            loses_digits = _models_in(into) and may_have_long_fraction(value)  # msgspec hands floats to a nested model
+            if loses_digits or _contains_aliased_dataclass(into):
                 return _decode_parts(value, into)
         with suppress(TypeError, KeyError):  # msgspec supports neither a union of classes nor a field without a type
             return msgspec.json.decode(value, type=into, dec_hook=_decode_nested_model)
@@ -150,6 +153,12 @@ def decode(value: bytes, into: Any) -> Any:
 
 
 def _decode_model(value: bytes, model: Any) -> Any:
+    if may_have_long_fraction(value):
+        return with_exact_decimals(value, lambda text: _validated(text, model))
+    return _validated(value, model)
+
+
+def _validated(value: bytes, model: Any) -> Any:
     from ayder.client.typed.model_aliases import with_input_names  # noqa: PLC0415 - it imports msgspec
 
     validate = model.__pydantic_validator__.validate_json
@@ -175,18 +184,22 @@ def _contains_aliased_dataclass(into: Any) -> bool:
     """Return whether a type contains a pydantic dataclass with aliases, which msgspec would read as an ordinary dataclass."""
     from ayder.client.typed.model_aliases import has_aliases  # noqa: PLC0415
 
+    return any(declared_fields(model) and has_aliases(model) for model in _models_in(into))
+
+
+@lru_cache(maxsize=256)
+def _models_in(into: Any) -> list[Any]:
+    """Return the outermost pydantic classes in a type."""
     kinds = [into]
     for kind in kinds:  # the list grows
         if is_model(kind):
-            if declared_fields(kind) and has_aliases(kind):
-                return True
             continue
         parts = list(get_args(kind))
         if declared_fields(kind):
             with suppress(NameError):
                 parts += get_type_hints(kind).values()
         kinds += [part for part in parts if part not in kinds]
-    return False
+    return list(filter(is_model, kinds))
 
 
 def _decode_parts(value: bytes, into: Any) -> Any:

@@ -77,6 +77,8 @@ export interface MessageFields {
   priority?: number;
   /** The time before which queues do not deliver the record. */
   delayMs?: number;
+  /** Whether the record deletes its key from tables. A `null` value with a key always does. */
+  tombstone?: boolean;
 }
 
 export interface Message extends MessageFields {
@@ -97,7 +99,10 @@ export interface Content {
   value: Uint8Array;
   /** Throws if the bytes are not UTF-8. */
   text(): string;
-  /** An integer that a number cannot hold exactly becomes a bigint. */
+  /**
+   * An integer that a number cannot hold exactly becomes a bigint. A fraction of over 17 digits becomes an object whose
+   * `String()` has them all, and on which arithmetic throws.
+   */
   json<T = any>(): T;
 }
 
@@ -169,7 +174,7 @@ export interface ConsumeOptions {
   keyPrefix?: string;
   /** Only the records with one of these header values, as in `type:order.*,refund.made`. */
   header?: string;
-  /** Whether to pass erased records, which are empty, without calling the handler. Default: false. */
+  /** Whether to pass erased records, which are empty, without calling the handler. Default: true. */
   skipErased?: boolean;
   /**
    * The time between commits, which then do not hold up the next page. After a kill, the records since the last commit are
@@ -178,17 +183,17 @@ export interface ConsumeOptions {
   commitIntervalMs?: number;
   /** The maximum number of records in one response. Default: 100, or the size of a larger batch, up to 1,000. */
   pageSize?: number;
-  /** Whether to divide the partitions among the group's running consumers. Default: false. */
-  share?: boolean;
+  /** A group's running consumers always divide its partitions, and need the same filter. */
+  share?: true;
   /**
-   * With `share`, the time after which a running handler loses the partitions. It is not interrupted, and the consumer joins
-   * again when it returns. With retries, the call is abandoned instead, and counts as an attempt. Default: 300,000.
+   * The time after which a running handler loses the partitions, if another member can have them. It is not interrupted, and the
+   * consumer joins again when it returns. With retries, the call is abandoned instead, and counts as an attempt. Default: 300,000.
    */
   handlerTimeoutMs?: number;
-  /** With `share`, this is called and awaited between records when the partitions have changed, and after a clean stop. */
+  /** Called and awaited between records when the partitions have changed, and after a clean stop. */
   onRebalance?: (gained: TopicPartition[], lost: TopicPartition[]) => unknown;
   /**
-   * With `share`, the topic for records that fail their last attempt. This and the next two options each turn on retries: a
+   * The topic for records that fail their last attempt. This and the next two options each turn on retries: a
    * failure pauses only its partition. Without this topic, a record is retried for ever.
    */
   deadLetter?: string;

@@ -1,14 +1,13 @@
 """``ayder consume -g``, with and without ``--share``, and what ``ayder group`` says about running consumers."""
 
 import os
-import re
 import signal
 import subprocess
 import sys
 
 import pytest
 
-from ayder.cli.exit_codes import USAGE_ERROR
+from ayder.cli.exit_codes import REFUSED, USAGE_ERROR
 from ayder.client import Client
 from tests.support.waiting import HANG_S
 
@@ -25,7 +24,7 @@ def start(node, *words):
     return subprocess.Popen(command, env=environment, stdout=subprocess.PIPE, stderr=subprocess.PIPE)
 
 
-@pytest.mark.parametrize("words", [["--from", "latest"], ["--to", "5"], ["-n", "0"], ["-p", "0"], ["--curl"]])
+@pytest.mark.parametrize("words", [["--from", "earliest"], ["--to", "5"], ["-n", "0"], ["-p", "0"], ["--curl"]])
 def test_share_refuses_options_that_choose_records(cli, words):
     result = cli("consume", "t", "-g", "g", "--share", *words)
     assert result.code == USAGE_ERROR
@@ -51,6 +50,30 @@ def test_share_follows_is_listed_and_commits_at_sigterm(cli, node, client):
     assert client.group("packing").info()["members"] == []
 
 
+@pytest.mark.slow
+def test_a_group_with_running_members_is_refused_unless_the_command_shares(cli, node, client):
+    client.topic("served").create(1)
+    client.topic("served").send("first")
+    with start(node, "served", "-g", "service", "-f") as service:
+        assert service.stdout.readline() == b"first\n"
+        try:
+            for words in ([], ["-f"]):
+                assert cli("consume", "served", "-g", "service", *words).code == REFUSED
+            assert cli("consume", "served", "-g", "service", "--share", "--idle-timeout", "1ms").code == 0
+        finally:
+            service.terminate()
+
+
+def test_latest_applies_only_to_a_new_group_and_erased_records_are_skipped(cli, client):
+    topic = client.topic("restarted")
+    topic.send("before", partition=0)
+    assert cli("consume", "restarted", "-g", "restarting", "--from", "latest").lines == []
+    topic.send("erased", key="ann", partition=0)
+    topic.send("meanwhile", partition=0)
+    client.erase("ann", "restarted")
+    assert cli("consume", "restarted", "-g", "restarting", "--from", "latest").lines == ["meanwhile"]
+
+
 def test_a_command_that_has_ended_does_not_keep_members_waiting(cli, client, monkeypatch):
     monkeypatch.setattr("ayder.cli.commands.data.consume._COMMIT_S", HANG_S)
     client.topic("peeked").create(1)
@@ -62,18 +85,31 @@ def test_a_command_that_has_ended_does_not_keep_members_waiting(cli, client, mon
 
 @pytest.mark.slow
 @pytest.mark.parametrize("words", [[], ["--share"]])
-def test_a_closed_pipe_is_reported_with_the_number_of_committed_records(node, client, words):
+def test_only_what_a_pipes_reader_has_taken_is_committed(node, client, words):
     name = f"pipe{len(words)}"
     client.topic(name).create(1)
-    client.topic(name).send_batch(["x" * 20] * 9000)  # a page fits in the pipe, but the topic does not
+    client.topic(name).send_batch(["x" * 20] * 9000)
     with start(node, name, "-g", name, *words) as process:
-        process.stdout.read(2000 * 21 + 1)
+        for _ in range(1234 * 21 + 1):  # as a shell's `read` does, up to the first byte of a record
+            os.read(process.stdout.fileno(), 1)
         process.stdout.close()
         message = process.stderr.read().decode()
         assert process.wait(HANG_S) == 0
-    committed = 9000 - client.group(name).info()["lag"]
-    assert committed >= 2000
-    assert re.search(r"closed, but ([\d,]+) records", message)[1] == f"{committed:,}"
+    assert client.group(name).info()["lag"] == 9000 - 1234
+    assert "took 1,234 records" in message
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("words", [[], ["-f"]])
+def test_a_signal_leaves_the_unread_records_of_a_pipe_uncommitted(node, client, words):
+    name = f"unread{len(words)}"
+    client.topic(name).create(1)
+    client.topic(name).send_batch(["x"] * 300)
+    with start(node, name, "-g", name, *words) as process:
+        assert os.read(process.stdout.fileno(), 30) == b"x\n" * 15
+        process.terminate()
+        assert process.wait(HANG_S) == -signal.SIGTERM
+    assert client.group(name).info()["lag"] == 285
 
 
 @pytest.mark.slow
@@ -83,7 +119,7 @@ def test_seek_and_from_warn_but_succeed(cli, node, client, position):
     client.topic(name).send("first", partition=0)
     assert "warning" not in cli("group", "seek", name, name, *position).err
     assert cli("consume", name, "-g", name).lines == ["first"]
-    with start(node, name, "-g", name, "--from", "latest") as process:
+    with start(node, name, "-g", name, "--from", "earliest") as process:
         assert b"overrides the commit" in process.communicate()[1]
 
     seek = cli("group", "seek", name, name, *position)

@@ -155,10 +155,17 @@ export async function largeIntegersKeepTheirDigits() {
   await faked.consume("t", "g", (record) => stop.abort(record.offset), { signal });
   assert.equal(signal.reason, big);
 
-  const text = String.raw`[9007199254740991, -9007199254740993,1234567890123456789.5,1e21,"\":9007199254740993\\",${big}]`;
+  const text = String.raw`[9007199254740991, -9007199254740993,0.10000000000000001,1e21,"\":9007199254740993\\",${big}]`;
   await client.kv(topic).put("k", text);
   const parsed = JSON.parse(text).with(1, -9007199254740993n).with(5, big);
   assert.deepEqual((await client.kv(topic).get("k")).json(), parsed);
+
+  await client.kv(topic).put("k", "[123456789012345678.91,12.500000000000000000,1234567890123456789.0]");
+  const [fraction, short, whole] = (await client.kv(topic).get("k")).json();
+  assert.deepEqual([String(fraction), short, whole], ["123456789012345678.91", 12.5, 1234567890123456789n]);
+  assert.throws(() => fraction + 1, TypeError);
+  await client.kv(topic).put("k", { fraction });
+  assert.equal((await client.kv(topic).get("k")).text(), '{"fraction":123456789012345678.91}');
 }
 
 export async function aNodeThatIsMoreThanOneReleaseAwayIsNoticed() {
@@ -185,51 +192,55 @@ export async function aWarningOfTheNodeIsPassedOnOnce() {
   assert.deepEqual(warnings, ["look"]);
 }
 
-export async function aValueThatBecomesAnEmptyObjectGetsOneWarning() {
+export async function aValueThatJsonWouldEmptyIsRefused() {
   const writes = [
     (via, value) => via.publish(topic, value),
     (via, value) => via.publishBatch(topic, [{ value }]),
     (via, value) => via.kv(topic).put("k", value),
     (via, body) => via.request("PUT", `/kv/${topic}/k`, { body }),
   ];
-  const values = { Error: new RangeError("a"), Headers: new Headers({ a: "b" }), FormData: new FormData() };
-  values.URLSearchParams = new URLSearchParams("a=b");
-  for (const write of writes) {
-    const fresh = connect({ ...PATIENT, onWarning });
-    await write(fresh, [{}, Object.assign(new Error(), { toJSON: () => "described" })]);
-    assert.deepEqual(warnings, []);
-    for (const [name, value] of Object.entries(values)) {
-      await write(fresh, { nested: [value] });
-      assert.match(warnings.pop(), RegExp(`type ${name} is stored as {}`));
-      await write(fresh, value);
-      assert.deepEqual(warnings, []);
+  class Account {
+    #name = "ann";
+    get name() {
+      return this.#name;
     }
   }
-  assert.equal((await client.kv(topic).get("k")).text(), "{}");
+  const emptied = [new RangeError("a"), new DOMException("a"), new Headers({ a: "b" }), new FormData(), new URLSearchParams("a=b")];
+  emptied.push(/a/, new WeakMap(), new Response("a"), [1].values(), new Account(), new Date(NaN));
+  const complete = [{}, [], Object.create(null), new (class {})(), Object(1), new Date(0), null];
+  complete.push(Object.assign(new Error(), { toJSON: () => "described" }));
+  for (const write of writes) {
+    await write(client, complete);
+    for (const value of emptied) {
+      await assert.rejects(write(client, { nested: [value] }), TypeError);
+      await assert.rejects(write(client, value), TypeError);
+    }
+  }
+  assert.equal((await client.kv(topic).get("k")).text(), JSON.stringify(complete));
 }
 
-export async function nullWithAKeyGetsOneWarningBecauseItDeletesNothing() {
+export async function nullWithAKeyIsATombstone() {
   const writes = [
-    (via, value, fields) => via.publish(topic, value, fields),
-    (via, value, fields) => via.publishBatch(topic, [{ value, ...fields }]),
+    (value, fields) => client.publish(topic, value, fields),
+    (value, fields) => client.publishBatch(topic, [{ value, ...fields }]),
   ];
+  const expected = [];
   await create();
   for (const write of writes) {
     for (const key of ["k", new Uint8Array([255])]) {
-      const fresh = connect({ ...PATIENT, onWarning });
-      await write(fresh, null, {});
-      await write(fresh, "null", { key });
-      await write(fresh, null, { key, headers: { "Ayder-Tombstone": "" } });
-      assert.deepEqual(warnings, []);
-      await write(fresh, null, { key });
-      await write(fresh, null, { key });
-      assert.match(warnings.pop(), /null is stored/);
-      assert.deepEqual(warnings, []);
+      await write(null, {});
+      await write("null", { key });
+      await write(null, { key, headers: { "Ayder-Tombstone": "" } });
+      await write(null, { key });
+      await write("last", { key, tombstone: true });
+      await write(undefined, { key, tombstone: true });
+      expected.push(["null", false], ["null", false], ["null", true], ["null", true], ["last", true], ["", true]);
     }
+    await assert.rejects(write("", { tombstone: true }), /needs the key/);
+    await assert.rejects(write("", { key: "k", tombstone: "false" }), TypeError);
   }
-  const records = await take(5, topic);
-  assert.deepEqual(records.map((record) => record.text()), Array(5).fill("null"));
-  assert.deepEqual(records.map((record) => record.isTombstone), [false, false, true, false, false]);
+  const records = await take(expected.length, topic);
+  assert.deepEqual(records.map((record) => [record.text(), record.isTombstone]), expected);
 }
 
 export async function aContinuousQueryTakesItsOptionsForWrongClocks() {
@@ -418,37 +429,6 @@ export async function aFailingHandlerIsReportedWithItsRecord() {
   await assert.rejects(consuming, (error) => error === failure);
   assert.equal(warnings.length, 1);
   assert.match(warnings[0], new RegExp(`offset 1 of partition 2 of topic ${topic}: .*not even an Error`));
-}
-
-export async function aConsumerNamesItselfInTheRequestsThatItMakesAnyway() {
-  await fill(range(2));
-  const requests = [];
-  const watched = await throughProxy((url, pass, { headers }) => {
-    requests.push(`${url.split("?")[0]} ${headers["ayder-consumer"]}`);
-    return pass();
-  });
-  await watched.consume(topic, "team:g", () => stop.abort(), { signal });
-  const [, name] = / (.*?);/.exec(requests[0]);
-  assert.deepEqual(requests, [`/broker/records ${name};group=team:g`, `/broker/commit ${name};group=team:g;last`]);
-  const { waiting } = await api("PUT", "/broker/groups/team:g/members/successor", { topics: topic });
-  assert.equal(waiting, undefined);
-}
-
-export async function twoConsumersThatDoNotShareEachWarnOnce() {
-  await create();
-  const seen = [0, 0];
-  const consuming = range(2).map((number) => client.consume(topic, "g", (record) => (seen[number] = record.json()), { signal }));
-  const isEachWarned = () => warnings.length >= 2;
-  for (let value = 1, later = 3; later > 0; value += 1) {
-    await fill([value]);
-    await until(() => seen.every((last) => last === value));
-    if (isEachWarned()) later -= 1;
-  }
-  stop.abort();
-  await Promise.all(consuming);
-  assert.equal(new Set(warnings).size, 2);
-  assert.equal(warnings.length, 2);
-  for (const warning of warnings) assert.match(warning, /as group g,.*share: true/);
 }
 
 // -- Batches -----------------------------------------------------------------------------------------------------------------
@@ -880,14 +860,14 @@ export async function aConsumerWarnsOnceOfANameThatMatchesNothing() {
   assert.match(warnings[0], /matches misspelt\.\*;/);
 }
 
-export async function aConsumerCanSkipErasedRecords() {
+export async function aConsumerSkipsErasedRecordsUnlessItAsksForThem() {
   await create();
   await client.publish(topic, 1, { key: "ann" });
   await fill(["", 2]);
   await api("POST", "/broker/erase", { keys: ["ann"], topics: [topic] });
-  const consuming = client.consume(topic, "g", (record) => record.json());
+  const consuming = client.consume(topic, "g", (record) => record.json(), { skipErased: false });
   await assert.rejects(consuming, { name: "SyntaxError", message: /offset 0 .* erased.*skipErased/ });
-  assert.deepEqual((await take(2, topic, { skipErased: true })).map((record) => record.text()), ["", "2"]);
+  assert.deepEqual((await take(2, topic)).map((record) => record.text()), ["", "2"]);
 }
 
 export async function aConsumerFiltersAndGetsWholeRecords() {
