@@ -47,6 +47,11 @@ LEASE_BITS: Final = 48
 _LEASE_MASK: Final = (1 << LEASE_BITS) - 1
 BACKOFF_MS: Final = -1
 """Special nack delay that selects the queue's configured backoff for the current attempt."""
+STILL_NEW: Final = 1
+"""The ``ms`` of a ``RELEASE`` of records that no handler has seen. It only tells the leader that they are not redeliveries.
+
+The replicated state is the same without it, so it needs no feature level.
+"""
 RELEASE_LEVEL: Final = 2
 """Feature level required for ``QueueOpKind.RELEASE`` and ``QueueOpKind.END_DELAY``."""
 

@@ -53,7 +53,7 @@ from ayder.model.commands import (
     SetQueueLimits,
 )
 from ayder.model.errors import AyderError, ErrorCode
-from ayder.model.queue_ops import BACKOFF_MS, QUEUE_HEAD, QueueOp, QueueOpKind, ReceiptRange, decode_ops
+from ayder.model.queue_ops import BACKOFF_MS, QUEUE_HEAD, STILL_NEW, QueueOp, QueueOpKind, ReceiptRange, decode_ops
 from ayder.model.records import partition_uid, topic_of
 
 UNORDERED = "none"
@@ -603,7 +603,7 @@ def _settle_held(queue: Queue, records: InFlightRecords, op: QueueOp, first: int
             records.end_leases(first + count)  # otherwise later records would be processed before the retry of these
     elif op.kind in (QueueOpKind.RELEASE, QueueOpKind.POSTPONE):
         due_ms = now_ms + op.ms if op.kind == QueueOpKind.POSTPONE else 0
-        records.revoke(first, count, due_ms)
+        records.revoke(first, count, due_ms, is_still_new=op.kind == QueueOpKind.RELEASE and op.ms == STILL_NEW)
         if queue.settings.order == BY_PARTITION:
             records.end_leases(first + count)  # as after a nack
     else:  # ``ACK`` or ``DEAD_LETTER``

@@ -18,7 +18,7 @@ TURN: Final = 4
 
 class Kind(enum.IntEnum):
     NEW = 0
-    """No worker has had the record. It may have waited for a delay or for an earlier record with its key."""
+    """No handler has had the record. It may have waited for a delay or for an earlier record with its key, or have been spare."""
     REDELIVERY = 1
     """The record was nacked or released, or its lease expired."""
 

@@ -207,12 +207,22 @@ class SharedPartition:
     def waits(self, first: int, count: int, until_ms: int, /, *, were_delivered: bool | None) -> None:
         if self._reserved:
             self._unreserve(range(first, first + count))
+        if not until_ms and were_delivered is False and not self.records.keyed:
+            self._requeue_ready(Kind.NEW)  # released spare jobs must come before newer jobs, even those that are ready
         is_released = not until_ms and were_delivered is None
         turn_ms = self._searched_at_ms if is_released else until_ms  # released records go behind those that were already due
         for kind in _KINDS[were_delivered]:
             self._push(kind, turn_ms, first, count, until_ms)
             self._limit_outdated(kind)
         self._on_change()
+
+    def _requeue_ready(self, kind: Kind) -> None:
+        """Move the ready records back to the top of their heap, where they are sorted by offset."""
+        ready = self._ready[kind]
+        while ready:
+            first, count = ready.pop()
+            self._reserved -= set(range(first, first + count)) - self._selected
+            self._push(kind, 0, first, count, _ANY_TIME)
 
     def _push(self, kind: Kind, turn_ms: int, first: int, count: int, until_ms: int) -> None:
         heap = self._heaps[kind]

@@ -50,6 +50,10 @@ class ReceiveOptions:
     worker: str = ""
     prefetch: bool = False
     """Whether the worker buffers the records and processes them one by one. See ``limits.prefetchable``."""
+    spare: int = 0
+    """The number of records beyond ``limit`` that the worker could finish soon. See ``restrictions/spare_jobs.py``."""
+    expires_ms: int = 0
+    """The age at which the worker would discard a record instead of processing it, or 0 if it never does."""
     one_per_partition: bool = False
     """Whether the worker may hold only one record of each partition at a time, if the queue is ordered by partition."""
     one_batch_per_partition: bool = False

@@ -67,6 +67,10 @@ class WaitingWorkers:
     def __bool__(self) -> bool:
         return bool(self._line or self._by_worker)
 
+    def has_others(self, worker: str) -> bool:
+        """Return whether the line has a request of a worker with another name."""
+        return any(waiter.worker != worker for waiter in self._line)
+
     # -- waiting --------------------------------------------------------------------------------------------------
     def join(self, waiter: Waiter) -> bool:
         """Put a request at the end of the line, unless it has a place. Return ``False`` if it must park until its turn."""

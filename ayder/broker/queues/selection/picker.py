@@ -54,6 +54,7 @@ from ayder.broker.queues.leasing.leased_batch import (
     uniform_prefix,
 )
 from ayder.broker.queues.restrictions.limits import Capacity, prefetchable
+from ayder.broker.queues.restrictions.spare_jobs import may_expire_soon
 from ayder.broker.queues.selection.delay_searches import AbsoluteDelays
 from ayder.broker.queues.selection.page_source import CacheMiss, PageSource
 from ayder.broker.reading.record_reader import Page
@@ -123,6 +124,14 @@ class Selection:
         self.has_found_due_record = True
         self.batch.limit = 0
 
+    def may_take_spare(self) -> bool:
+        """Return whether the batch may still get more records than the worker has slots for."""
+        return self.batch.limit > self.options.limit
+
+    def take_no_spare(self) -> None:
+        """Prepare for a record that cannot share a batch with spare jobs. If the batch has some already, it ends here."""
+        self.batch.limit = max(self.batch.count, self.options.limit)
+
     def remaining(self) -> int:
         """Return how many more records the current turn may add, before it reaches ``turn_end`` or the batch's limit."""
         return min(self.batch.limit, self.turn_end) - self.batch.count
@@ -188,7 +197,10 @@ class Picker:
             first, count = available
             taken = 0
             try:
-                taken = self._take_due(selection, number, first, count)
+                if kind is Kind.REDELIVERY and selection.may_take_spare():
+                    selection.take_no_spare()
+                if wanted := min(count, selection.remaining()):
+                    taken = self._take_due(selection, number, first, wanted)
             finally:
                 # ``available_range`` removed the records from the index. Those that were not taken must go back, even after
                 # a ``CacheMiss``, or no worker would ever get them.
@@ -200,6 +212,13 @@ class Picker:
         if kind is Kind.NEW:
             self._take_unread_shared(selection, number, shared)
         return _MOVE_ON
+
+    def _avoid_expiry(self, selection: Selection, number: int, page: Page) -> None:
+        """Take no spare jobs if a kill of the worker could make a record of ``page`` expire."""
+        if selection.may_take_spare():
+            ttl_ms = self._state.catalogue.job_ttl_ms(self._topic, number)
+            if may_expire_soon(page, selection.options, ttl_ms, selection.now_ms):
+                selection.take_no_spare()
 
     def _take_unread_shared(self, selection: Selection, number: int, shared: SharedPartition) -> None:
         """Lease, park or skip the unread records of a shared partition, a page at a time. Raises ``CacheMiss``."""
@@ -222,6 +241,9 @@ class Picker:
             count = min(limit + selection.work_done, end - shared.next_unread)
             page = self._pages.page(partition, shared.next_unread, count, selection.bytes_left)
             self._pages.prefetch_after(page.slices[-1].cached, shared, partition)
+            self._avoid_expiry(selection, number, page)
+            if not (limit := min(limit, selection.remaining())):
+                break
 
             count_before = batch.count
             if records.keyed or has_constraints(page, records, self._queue.filter):
@@ -411,6 +433,10 @@ class Picker:
         count, is_erased = erased_prefix(page)  # the leading records that are all erased, or all intact
         if is_erased:
             return self._add_exhausted(selection, records, Exhausted(number, first, count, is_erased=True))
+
+        self._avoid_expiry(selection, number, page)
+        if not (count := min(count, selection.remaining())):
+            return 0
 
         page = slice_page(page, first, count)
         if self._absolute_delays.is_premature(page):
