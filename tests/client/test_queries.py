@@ -41,7 +41,7 @@ def test_missing_input_is_never_plain_success(
     assert ayder.join({**join, "emit": {"max_rows": 1}})["truncated"]
     assert "continue from next_offsets" in caplog.text and "could not read 1 record" in caplog.text
     lost = {"deleted": 5, "incomplete": "the result is incomplete: retention deleted 5 records before they were read"}
-    monkeypatch.setattr("ayder.client.queries.json_of", lambda reply: {**json_of(reply), **lost})
+    monkeypatch.setattr("ayder.client.queries._exact_json", lambda _query, reply: {**json_of(reply), **lost})
     for ask in (lambda: ayder.query("visits select count"), lambda: ayder.join(join)):
         with pytest.raises(Incomplete, match="retention deleted"):
             ask()
