@@ -121,7 +121,7 @@ def test_the_node_commands_console_and_manual_work(root):
         assert root.run("consume", "greetings") == "grüß dich\n"
         assert "<title>" in root.run("api", "GET", "/console/")
         assert "export function subscribe(" in root.run("api", "GET", "/subscribe.js")
-        assert root.run("docs", "keys") == (ROOT / "docs" / "guides" / "kv-store.md").read_text()
+        assert root.run("docs", "kv-store") == (ROOT / "docs" / "guides" / "kv-store.md").read_text()
         assert root.run("docs", "0.1.0") == (ROOT / "changelogs" / "0.1.0.md").read_text()
         assert "does not include SQL" in root.run("sql", "SELECT 1", status=1)
 

@@ -77,9 +77,9 @@ def cluster_of_the_guide(machines: Machines, *, forward: bool = True) -> None:
 
 
 def on_a_node_without_forwarding(machines: Machines) -> None:
-    """Run the page's commands on ``node-1``, which has the application's token and an unknown one."""
+    """Run the page's commands on ``node-1``, which has the application's token."""
     cluster_of_the_guide(machines, forward=False)
-    token = prepare(machines, "echo an-old-token > old-token; scp shop-token old-token node-1:; cat ~/.ayder-token")
+    token = prepare(machines, "scp shop-token node-1:; cat ~/.ayder-token")
     machines.here = "node-1"
     machines.variables |= {"AYDER_URL": machines.real("https://10.0.0.1:1109"), "AYDER_TOKEN": token.strip()}
 
