@@ -17,17 +17,30 @@ A numeric cell becomes a number, an empty cell ``null``, and any other cell a st
 from __future__ import annotations
 
 import re
-from collections.abc import Callable, Hashable, Iterable, Iterator
+from collections.abc import Callable, Hashable, Iterable, Iterator, Sequence
 from datetime import date, timedelta
+from itertools import filterfalse
 from typing import Any, Final, Literal
 
 import msgspec
 
-from ayder.formats.csv_numbers import THOUSANDS, Decimals, long_number_format, number_formats, number_reader
+from ayder.formats.csv_numbers import (
+    MAY_BE_NUMBER,
+    PLAIN_FRACTION,
+    PLAIN_INTEGER,
+    THOUSANDS,
+    Decimals,
+    is_json_number,
+    long_number_format,
+    number_formats,
+    number_reader,
+)
 
 FieldKind = Literal["text", "required text", "date", "timestamp"]
 """The schema field types that affect how a cell is parsed. Required text is not nullable, so an empty cell is ``""``."""
 _TEXT_KINDS: Final = ("text", "required text")
+ColumnReader = Callable[[Sequence[str]], Iterable[Any]]
+"""Converts cells of one column to JSON values."""
 
 _BOOLEANS: Final = {"true": True, "false": False}
 """Boolean cells in lower case. Excel writes TRUE and Python writes True."""
@@ -58,9 +71,17 @@ def _shape(cell: str, formats: tuple[bool, bool]) -> Hashable:
     """Return the properties of a cell that affect its column. All cells of one shape are numbers, or all are text."""
     if any(formats):
         has_comma = "," in cell
-        return formats, has_comma, "." in cell, has_comma and bool(_INTEGER_LIST.fullmatch(cell))
+        return formats, has_comma, "." in cell, has_comma and bool(_INTEGER_LIST.fullmatch(cell)), is_json_number(cell)
     long_format = long_number_format(cell)
     return long_format and (long_format, bool(_IP_ADDRESS.fullmatch(cell)))
+
+
+_TEXT_SHAPE: Final = _shape("text", (False, False))
+_PLAIN_SHAPES: Final = (
+    (_shape("1", number_formats("1")), PLAIN_INTEGER),
+    (_shape("1.5", number_formats("1.5")), PLAIN_FRACTION),
+)
+"""The most common shapes of numbers, each with a pattern that matches only cells of that shape."""
 
 
 class Column:
@@ -83,7 +104,7 @@ class Column:
     def observe(self, cells: Iterable[str]) -> None:
         if self.kind in _TEXT_KINDS:
             return
-        for cell in filter(None, dict.fromkeys(cells)):
+        for cell in self._informative(filter(None, dict.fromkeys(cells))):
             if self.kind == "timestamp" and not self._serial_in_timestamp and _SERIAL.fullmatch(cell):
                 self._serial_in_timestamp = cell
             word = cell.lower()
@@ -97,6 +118,23 @@ class Column:
                 if any(formats) and self._may_be_dates:
                     self._may_be_dates = bool(_SERIAL.fullmatch(cell))
                     self._serial = self._serial or cell
+
+    def _informative(self, cells: Iterable[str]) -> Iterable[str]:
+        """Leave out, without a loop in Python, most cells that could only confirm what earlier ones have shown."""
+        if self.kind == "timestamp":
+            return cells
+        if _TEXT_SHAPE in self._examples:  # only a number can still matter, for a warning
+            cells = filter(MAY_BE_NUMBER.fullmatch, cells)
+        if not self._may_be_dates:
+            for shape, pattern in _PLAIN_SHAPES:
+                if shape in self._examples:
+                    cells = filterfalse(pattern.fullmatch, cells)
+        return cells
+
+    @property
+    def has_shown_text(self) -> bool:
+        """Whether the cells so far make this a column of text. Unlike ``is_text_in_any_format``, this may miss some."""
+        return self.kind in _TEXT_KINDS or _TEXT_SHAPE in self._examples
 
     def is_text_in_any_format(self) -> bool:
         return self.kind in _TEXT_KINDS or bool(self._evident_text())
@@ -127,28 +165,26 @@ class Column:
         """Return whether the column has placeholders such as ``NA``, and otherwise only numbers or only booleans."""
         return bool(self._marker and (self._examples or self._boolean) and not self._text())
 
-    def reader(self) -> Callable[[str], Any]:
-        """Return the function that converts this column's cells to JSON values."""
+    def reader(self) -> ColumnReader:
+        """Return the function that converts this column's cells."""
         if self.kind == "required text":
-            return str
-        if self.kind == "text":
-            return lambda cell: cell or None
-        number = self._number
+            return lambda cells: cells
+        if self.kind == "text" or self._text():
+            return lambda cells: [cell or None for cell in cells]
+        if self._boolean and (self._drops_markers or not self._marker):
+            return lambda cells: map(_BOOLEANS.get, map(str.lower, cells))
+        if not self._marker and all(is_json_number(cell) and self._number(cell) == cell for cell in self._examples.values()):
+            return lambda cells: [msgspec.Raw(cell) if cell else None for cell in cells]
 
-        def plain(cell: str) -> Any:
-            if not cell:
+        drops_markers = self._drops_markers and self._has_missing_values()
+
+        def read(cell: str) -> Any:
+            if not cell or (drops_markers and cell.lower() in _MARKERS):
                 return None
-            digits = number(cell)
-            return cell if digits is None else msgspec.Raw(digits.encode())
+            digits = self._number(cell)
+            return cell if digits is None else msgspec.Raw(digits)
 
-        is_boolean = self._boolean and not self._examples
-        if is_boolean and (self._drops_markers or not self._marker):
-            return lambda cell: _BOOLEANS.get(cell.lower())
-        if self._drops_markers and self._has_missing_values():
-            return lambda cell: None if cell.lower() in _MARKERS else plain(cell)
-        if self._text():
-            return lambda cell: cell or None
-        return plain
+        return lambda cells: map(read, cells)
 
     def require_no_day_numbers(self) -> None:
         """Raise ``ValueError`` if the schema would take what may be a spreadsheet's date for a time since 1970."""

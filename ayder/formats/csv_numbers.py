@@ -12,6 +12,7 @@ from __future__ import annotations
 import re
 from collections.abc import Callable, Iterable, Sequence
 from functools import partial
+from itertools import filterfalse
 from typing import Final, Literal, NamedTuple, get_args
 
 Decimals = Literal["point", "comma", "json"]
@@ -36,6 +37,11 @@ _FORMATS: Final = {
 }
 THOUSANDS: Final = {"point": ",", "comma": "."}
 """The thousands separator of each format."""
+PLAIN_INTEGER: Final = re.compile("0|-?[1-9][0-9]{0,30}")
+PLAIN_FRACTION: Final = re.compile(r"-?(?:0|[1-9][0-9]{0,30})\.(?:[0-9]{1,2}|[0-9]{4,30})")
+"""The most common numbers. Three decimals are excluded, because they could be a group of thousands."""
+MAY_BE_NUMBER: Final = re.compile("[-+\u2212]?[0-9.,\u00a0\u2009\u202f'\u2019]+(?:[eE][-+\u2212]?[0-9]+)?")
+"""Matches every cell that is a number in some format, and a few others."""
 _SPACED: Final = re.compile("(?<=[0-9])[\u00a0\u2009\u202f'\u2019](?=[0-9]{3}(?![0-9]))")
 """Thousands separators in French and Swiss files. An ordinary space is excluded because it may be part of a string."""
 _SPACED_NUMBER: Final = re.compile("-?[1-9][0-9]{0,2}(?:[\u00a0\u2009\u202f'\u2019][0-9]{3})+(?:[.,][0-9]+)?", re.ASCII)
@@ -82,6 +88,10 @@ def _json_number(cell: str) -> str | None:
     return cell if len(cell) <= _MAX_NUMBER_CHARACTERS and _JSON.fullmatch(cell) else None
 
 
+def is_json_number(cell: str) -> bool:
+    return _json_number(cell) is not None
+
+
 def number_formats(cell: str) -> tuple[bool, bool]:
     """Return whether a non-empty cell is a valid number in the ``point`` format, and whether it is in the ``comma`` format."""
     return _read("point", cell) is not None, _read("comma", cell) is not None
@@ -106,27 +116,43 @@ class Clue(NamedTuple):
     cell: str
 
 
-def find_clues(rows: Iterable[tuple[int, Sequence[str]]], delimiter: str) -> list[Clue]:
-    """Return the clues in ``rows``, each a line number with its cells, in the order of the file."""
-    clues: dict[tuple[int, str, bool], Clue] = {}
-    for line, row in rows:
-        for column, cell in enumerate(row):
-            if ("," not in cell and "." not in cell) or cell[0] not in _STARTS or len(cell) > _MAX_NUMBER_CHARACTERS:
-                continue
-            number = _regular(cell)
-            is_point = _FORMATS["point"].fullmatch(number)
-            is_comma = _FORMATS["comma"].fullmatch(number)
-            if is_point and is_comma:
-                # In a comma-delimited file, 1.250 has a decimal point: locales with a decimal comma use another delimiter.
-                kind = "point" if delimiter == "," and "." in number else "either"
-            elif is_point or is_comma:
-                kind = "point" if is_point else "comma"
-            else:
-                continue
-            key = (column, kind, _INFORMAL.match(cell) is not None)
-            if key not in clues:
-                clues[key] = Clue(*key, line, cell)
-    return list(clues.values())
+class ClueFinder:
+    """Collects the clues of a file."""
+
+    def __init__(self, delimiter: str) -> None:
+        self._delimiter = delimiter
+        self._clues: dict[tuple[int, str, bool], Clue] = {}
+
+    def observe(self, column: int, cells: Sequence[str], lines: Sequence[int]) -> None:
+        """Look at the next cells of a column. ``lines`` has the line number of each."""
+        joined = "".join(cells)
+        if "," not in joined and "." not in joined:
+            return
+        candidates: Iterable[str] = dict.fromkeys(cells)
+        if (column, "point", False) in self._clues:
+            candidates = filterfalse(PLAIN_FRACTION.fullmatch, candidates)
+        for cell in candidates:
+            if kind := self._kind(cell):
+                key = (column, kind, _INFORMAL.match(cell) is not None)
+                if key not in self._clues:
+                    self._clues[key] = Clue(*key, lines[cells.index(cell)], cell)
+
+    def _kind(self, cell: str) -> str | None:
+        if ("," not in cell and "." not in cell) or cell[0] not in _STARTS or len(cell) > _MAX_NUMBER_CHARACTERS:
+            return None
+        number = _regular(cell)
+        is_point = _FORMATS["point"].fullmatch(number)
+        is_comma = _FORMATS["comma"].fullmatch(number)
+        if is_point and is_comma:
+            # In a comma-delimited file, 1.250 has a decimal point: locales with a decimal comma use another delimiter.
+            return "point" if self._delimiter == "," and "." in number else "either"
+        if is_point:
+            return "point"
+        return "comma" if is_comma else None
+
+    def clues(self) -> list[Clue]:
+        """Return the clues in the order of the file."""
+        return sorted(self._clues.values(), key=lambda clue: (clue.line, clue.column))
 
 
 def detect_format(clues: Iterable[Clue], names: Sequence[str], delimiter: str) -> Decimals:

@@ -2,8 +2,9 @@
 
 The first row names the fields, and a row that does not match it is rejected. ``csv_columns`` decides what the cells become.
 
-The file is read twice, first to validate it and infer the column types, so only a few rows are in memory at a time. The
-format is RFC 4180, plus the semicolons, tabs and ``sep=;`` line that Excel writes in locales with a decimal comma.
+The file is read twice, first to validate it and infer the column types, so only a *block* of rows is in memory at a
+time. A block is handled column by column, which keeps most loops over cells out of Python. The format is RFC 4180, plus the
+semicolons, tabs and ``sep=;`` line that Excel writes in locales with a decimal comma.
 """
 
 from __future__ import annotations
@@ -14,13 +15,14 @@ import re
 import sys
 from collections import Counter
 from collections.abc import Callable, Generator, Iterator, Mapping, Sequence
-from itertools import chain, islice
-from typing import Final
+from contextlib import contextmanager
+from itertools import chain, islice, repeat
+from typing import Final, NamedTuple
 
 import msgspec
 
-from ayder.formats.csv_columns import Column, FieldKind
-from ayder.formats.csv_numbers import Decimals, detect_format, find_clues
+from ayder.formats.csv_columns import Column, ColumnReader, FieldKind
+from ayder.formats.csv_numbers import ClueFinder, Decimals, detect_format
 from ayder.formats.text_encoding import decode_text
 from ayder.model.work_meter import UNMETERED, WorkMeter
 
@@ -37,10 +39,11 @@ _SAMPLE_CHARACTERS: Final = 1 << 16
 _SAMPLE_LINES: Final = 10
 """Number of lines sampled to detect the delimiter."""
 _MAX_COLUMNS: Final = 100_000
-_BLOCK_CHARACTERS: Final = 16 << 10
+_CHUNK_CHARACTERS: Final = 16 << 10
 _MAX_CELL_CHARACTERS: Final = 1 << 20
 """Maximum cell length, including quotes and leading spaces. The ``csv`` module has a lower limit for a cell's content."""
-_CELLS_AT_ONCE: Final = 1024
+_BLOCK_ROWS: Final = 256
+_BLOCK_CELLS: Final = 16_384
 _MAX_WARNINGS: Final = 5
 _encode: Final = msgspec.json.Encoder().encode
 
@@ -91,37 +94,31 @@ def csv_objects(
         delimiter = _delimiter(text)
         lines_before = 0
     source = _Rows(text, delimiter, lines_before, meter)
-    names, rows = _table(source, max_rows)
+    names, blocks = _table(source, max_rows)
     kinds = kinds or {}
     columns = [Column(name, is_strict=decimals == "json", drops_markers=drops_markers, kind=kinds.get(name)) for name in names]
-    _settle_columns(columns, rows, source, decimals)
-    readers = [(column.name, column.reader()) for column in columns]
+    _settle_columns(columns, blocks, source, decimals)
     warnings = [warning for column in columns for warning in column.warnings()]
     for warning in warnings[:_MAX_WARNINGS]:
         warn(warning)
     if len(warnings) > _MAX_WARNINGS:
         warn(f"there are {len(warnings) - _MAX_WARNINGS} more warnings like these")
-    _, rows = _table(_Rows(text, delimiter, lines_before, meter), max_rows)
-    if on_row is not None:
-        rows = _reported(rows, on_row)
-    return (_encode({name: read(cell) for (name, read), cell in zip(readers, row, strict=False)}) for _, row in rows)
+    _, blocks = _table(_Rows(text, delimiter, lines_before, meter), max_rows)
+    return _objects(blocks, names, [column.reader() for column in columns], on_row)
 
 
-def _settle_columns(
-    columns: list[Column], rows: Iterator[tuple[int, list[str]]], source: _Rows, decimals: Decimals | None
-) -> None:
+def _settle_columns(columns: list[Column], blocks: Iterator[_Block], source: _Rows, decimals: Decimals | None) -> None:
     """Show all rows to the columns, and give them the number format. Raise ``ValueError`` for an ambiguous number or date."""
-    observed = _observed(rows, columns)
-    if decimals is None:
-        all_clues = find_clues(observed, source.delimiter)
-        # A code such as 414.10 in a column of text says nothing about the file's numbers.
-        clues = [clue for clue in all_clues if not columns[clue.column].is_text_in_any_format()]
-        number_format = detect_format(clues, [column.name for column in columns], source.delimiter)
-    else:
-        clues = []
-        number_format = decimals
-        for _ in observed:
-            pass
+    finder = ClueFinder(source.delimiter)
+    for block in blocks:
+        for position, (column, cells) in enumerate(zip(columns, block.columns, strict=True)):
+            column.observe(cells)
+            if decimals is None and not column.has_shown_text:
+                finder.observe(position, cells, block.lines)
+
+    # A code such as 414.10 in a column of text says nothing about the file's numbers.
+    clues = [clue for clue in finder.clues() if not columns[clue.column].is_text_in_any_format()]
+    number_format = decimals or detect_format(clues, [column.name for column in columns], source.delimiter)
     for column in columns:
         column.set_format(number_format, is_detected=decimals is None)
         column.require_no_day_numbers()
@@ -137,10 +134,16 @@ def _settle_columns(
             )
 
 
-def _reported(rows: Iterator[tuple[int, list[str]]], on_row: Callable[[int], object]) -> Iterator[tuple[int, list[str]]]:
-    for line, row in rows:
-        on_row(line)
-        yield line, row
+def _objects(
+    blocks: Iterator[_Block], names: list[str], readers: list[ColumnReader], on_row: Callable[[int], object] | None
+) -> Iterator[bytes]:
+    for block in blocks:
+        columns = [list(read(cells)) for read, cells in zip(readers, block.columns, strict=True)]
+        objects = map(dict, map(zip, repeat(names), zip(*columns, strict=True)))
+        for line, encoded in zip(block.lines, map(_encode, objects), strict=True):
+            if on_row is not None:
+                on_row(line)
+            yield encoded
 
 
 def _delimiter(text: str) -> str:
@@ -154,7 +157,7 @@ def _delimiter(text: str) -> str:
 
 
 class _Rows:
-    """Iterates over the rows that are not blank.
+    """Iterates over the rows that are not blank. Their cells still have their padding.
 
     ``csv.reader`` holds the GIL until it has parsed a whole line, so a long line is passed to it in pieces that end after a
     delimiter. If a piece ends inside a quoted cell, the reader continues with the next one. Otherwise it returns the cells so far
@@ -165,10 +168,10 @@ class _Rows:
         self.delimiter = delimiter
         self.has_quoted_list = False
         """Whether the text so far has a cell such as ``"2,2"``. ``csv.reader`` does not say which cells were quoted."""
-        self._meter = meter
+        self.meter = meter
         self._line_shift = lines_before
         self._is_partial = False
-        self._source = self._blocks(text, delimiter)
+        self._source = self._chunks(text, delimiter)
         self._reader = csv.reader(chain.from_iterable(self._source), delimiter=delimiter, skipinitialspace=True, strict=True)
 
     @property
@@ -176,17 +179,17 @@ class _Rows:
         """The number of the line that was read most recently."""
         return self._reader.line_num + self._line_shift
 
-    def _blocks(self, text: str, delimiter: str) -> Generator[list[str], None, None]:
+    def _chunks(self, text: str, delimiter: str) -> Generator[list[str], None, None]:
         """Yield the text as lists of lines. ``_is_partial`` is true while the reader has a line that was cut short."""
         boundary = re.compile(rf"\r\n?|\n|({re.escape(delimiter)})(?=[^\r\n])")
         start = 0
         while start < len(text):
-            after = start + _BLOCK_CHARACTERS
+            after = start + _CHUNK_CHARACTERS
             match = boundary.search(text, after, after + _MAX_CELL_CHARACTERS)
             end = min(len(text), after + _MAX_CELL_CHARACTERS) if match is None else match.end()
             lines = io.StringIO(text[start:end], newline="").readlines()
             self.has_quoted_list = self.has_quoted_list or bool(_QUOTED_LIST.search(text, start, end))
-            self._meter.spend(len(lines) // 4)  # estimated microseconds
+            self.meter.spend(len(lines) + (end - start) // 16)  # estimated microseconds
             ends_at_line_break = match is not None and match[1] is None
             if end == len(text) or ends_at_line_break:
                 yield lines
@@ -207,40 +210,75 @@ class _Rows:
             self._source.close()  # it refers to ``self``, and that cycle would keep the text in memory
 
     def _rows(self) -> Iterator[list[str]]:
-        cells = list[str]()
-        for piece in filter(None, self._reader):
-            self._meter.spend(2 + len(piece))
-            # A partial row ends in a delimiter, after which the reader adds an empty cell that is not in the file.
-            cells += [cell.strip(_BLANKS) for cell in (piece[:-1] if self._is_partial else piece)]
-            if len(cells) > _MAX_COLUMNS:
-                raise ValueError(
-                    f"the row has more than {_MAX_COLUMNS} columns; if you used curl -d, which removes line feeds, use "
-                    "--data-binary @FILE instead"
-                )
-            if not self._is_partial:
-                if any(map(str.strip, cells)):
-                    yield cells
-                cells = []
+        earlier = list[str]()
+        for row in filter(None, self._reader):
+            if self._is_partial:
+                earlier += row[:-1]  # after the final delimiter, the reader adds an empty cell that is not in the file
+                _require_width(earlier)
+                continue
+            if earlier:
+                row[:0] = earlier
+                earlier = []
+                _require_width(row)
+            if row[0].strip() or any(map(str.strip, row)):
+                yield row
 
 
-def _table(source: _Rows, max_rows: int) -> tuple[list[str], Iterator[tuple[int, list[str]]]]:
-    """Return the column names, and an iterator over the data rows with the number of each row's last line."""
+def _require_width(row: list[str]) -> None:
+    if len(row) > _MAX_COLUMNS:
+        raise ValueError(
+            f"the row has more than {_MAX_COLUMNS} columns; if you used curl -d, which removes line feeds, use "
+            "--data-binary @FILE instead"
+        )
 
-    def checked() -> Iterator[tuple[int, list[str]]]:
-        names = list[str]()
-        try:
-            for row in islice(source, min(max_rows + 1, sys.maxsize)):
-                if names:
+
+class _Block(NamedTuple):
+    """Consecutive data rows."""
+
+    lines: list[int]
+    """The number of each row's last line."""
+    columns: Iterator[list[str]]
+    """The cells of each column, without padding."""
+
+
+def _table(source: _Rows, max_rows: int) -> tuple[list[str], Iterator[_Block]]:
+    """Return the column names, and an iterator over the data rows."""
+    rows = islice(source, min(max_rows + 1, sys.maxsize))
+    with _naming_line(source):
+        first = next(rows, None)
+        names = [] if first is None else _header(first)
+    return names, _blocks(source, rows, names)
+
+
+def _blocks(source: _Rows, rows: Iterator[list[str]], names: list[str]) -> Iterator[_Block]:
+    width = len(names)
+    while True:
+        lines = []
+        block = []
+        with _naming_line(source):
+            for row in islice(rows, min(_BLOCK_ROWS, 1 + _BLOCK_CELLS // (width + 1))):
+                if len(row) != width:
                     _require_matching_row(names, row)
-                    yield source.line, row
-                else:
-                    names = _header(row)
-                    yield source.line, names
-        except (csv.Error, ValueError) as error:
-            raise ValueError(f"line {source.line}: {error}") from None
+                    del row[width:]
+                lines.append(source.line)
+                block.append(row)
+        if not block:
+            return
+        yield _Block(lines, _columns(block, source.meter))
 
-    rows = checked()
-    return next(rows, (0, []))[1], rows
+
+def _columns(rows: list[list[str]], meter: WorkMeter) -> Iterator[list[str]]:
+    for cells in zip(*rows, strict=True):
+        meter.spend(2 + len(cells))  # this includes the caller's work on the column
+        yield list(map(str.strip, cells, repeat(_BLANKS)))
+
+
+@contextmanager
+def _naming_line(source: _Rows) -> Iterator[None]:
+    try:
+        yield
+    except (csv.Error, ValueError) as error:
+        raise ValueError(f"line {source.line}: {error}") from None
 
 
 def _header(row: list[str]) -> list[str]:
@@ -264,18 +302,10 @@ def _header(row: list[str]) -> list[str]:
 
 
 def _require_matching_row(names: list[str], row: list[str]) -> None:
-    if len(row) >= len(names) and not any(row[len(names) :]):
+    if len(row) >= len(names) and not any(cell.strip(_BLANKS) for cell in row[len(names) :]):
         return
     if len(names) == 1:
         raise ValueError(
             f"the row has {len(row)} values, but the first line has only {names[0]!r}; remove any lines above the column names"
         )
     raise ValueError(f"the row has {len(row)} values, but the first line names {len(names)} columns")
-
-
-def _observed(rows: Iterator[tuple[int, list[str]]], columns: list[Column]) -> Iterator[tuple[int, list[str]]]:
-    """Pass the cells to ``Column.observe``, and yield the rows."""
-    while block := list(islice(rows, 1 + _CELLS_AT_ONCE // max(len(columns), 1))):
-        for column, cells in zip(columns, zip(*(row for _, row in block), strict=False), strict=False):
-            column.observe(cells)
-        yield from block

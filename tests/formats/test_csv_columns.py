@@ -4,9 +4,12 @@ from __future__ import annotations
 
 import itertools
 import json
+import random
+import re
 
 import pytest
 
+from ayder.formats import csv_columns, csv_numbers, csv_rows
 from ayder.formats.csv_rows import csv_objects
 
 
@@ -135,3 +138,58 @@ def test_a_number_that_could_be_a_list_is_rejected(table):
     with pytest.raises(ValueError, match=r"line 2: 'a' .* number or a list"):
         csv_objects(table.encode(), 9)
     assert "," in json.loads(next(csv_objects(table.encode(), 9, "json")))["a"]
+
+
+NUMBERS = ["1", "45000", "-3", "1.5", "-2.25", "1.250", "0.1234", "1e+5", "1.5e3", "+1.5", ".5", "1'000", "\u22121", " 2 "]
+WITH_COMMAS = ['"1,5"', '"1.250,00"', '"1,234,567,890"']
+OTHER_CELLS = ["", "007", "-0", "true", "FALSE", "A12", "some words", "2026-01-01", "$5", "10.100.100.100"]
+
+
+def random_file(chance, cells):
+    delimiter = chance.choice(",;")
+    pools = [chance.sample(cells, chance.randint(1, 3)) for _ in range(3)]
+    rows = [["a", "date", "c"], *([chance.choice(pool) for pool in pools] for _ in range(8))]
+    return "\n".join(map(delimiter.join, rows)).encode()
+
+
+def outcome(data, decimals, **options):
+    warnings = []
+    try:
+        return list(csv_objects(data, 99, decimals, warn=warnings.append, **options)), warnings
+    except ValueError as error:
+        return [], [str(error)]
+
+
+@pytest.mark.sampled
+@pytest.mark.parametrize("seed", range(20))
+def test_skipping_uninformative_cells_changes_no_record_warning_or_error(seed, monkeypatch):
+    chance = random.Random(seed)
+    for _ in range(30):
+        data = random_file(chance, [*NUMBERS, *WITH_COMMAS, *OTHER_CELLS, "NA"])
+        decimals = chance.choice([None, None, *csv_numbers.DECIMALS])
+        options = {"drops_markers": chance.random() < 0.3, "kinds": chance.choice([None, {"a": "timestamp"}, {"a": "date"}])}
+        with monkeypatch.context() as patched:
+            patched.setattr(csv_rows, "_BLOCK_ROWS", chance.randint(1, 3))
+            fast = outcome(data, decimals, **options)
+        with monkeypatch.context() as patched:
+            patched.setattr(csv_columns.Column, "_informative", lambda _column, cells: cells)
+            patched.setattr(csv_columns.Column, "has_shown_text", False)
+            patched.setattr(csv_numbers, "PLAIN_FRACTION", re.compile("(?!)"))
+            assert fast == outcome(data, decimals, **options), data
+
+
+@pytest.mark.sampled
+@pytest.mark.parametrize("decimals", [None, *csv_numbers.DECIMALS])
+@pytest.mark.parametrize("seed", range(5))
+def test_a_column_with_any_text_is_text_as_it_was_written(seed, decimals):
+    chance = random.Random(seed)
+    for _ in range(40):
+        cells = chance.choices([*NUMBERS, *NUMBERS, *WITH_COMMAS, *OTHER_CELLS], k=3)
+        rows, _ = outcome("".join(f"{cell};x\n" for cell in ["a", *cells]).encode(), decimals)
+        values = [json.loads(row)["a"] for row in rows]
+        if any(isinstance(value, str) for value in values):
+            assert values == [cell.strip('" ') or None for cell in cells]
+
+
+def test_a_number_that_is_not_json_makes_its_column_text_in_the_json_format():
+    assert read("version", ["1.10", "+1.5"], "json")[0] == ["1.10", "+1.5"]

@@ -111,7 +111,7 @@ def test_long_lines_are_read_in_pieces_with_the_same_result(monkeypatch: pytest.
         data = chance.choice(["\n", "\r\n", "\r"]).join(["a,b,c", *rows]).encode()
         whole = outcome(data)
         with monkeypatch.context() as patched:
-            patched.setattr(csv_rows, "_BLOCK_CHARACTERS", chance.randrange(1, 8))
+            patched.setattr(csv_rows, "_CHUNK_CHARACTERS", chance.randrange(1, 8))
             assert outcome(data) == whole, data
 
 
