@@ -10,9 +10,11 @@ invalid text in another field does no harm.
 from __future__ import annotations
 
 import re
+from collections.abc import Callable
 from contextlib import suppress
 from itertools import islice
-from typing import Final
+from operator import attrgetter
+from typing import Any, Final
 
 import msgspec
 
@@ -25,6 +27,7 @@ _MAX_ARRAY_BYTES: Final = 1 << 20
 _MAX_SEGMENTS_IN_NAME: Final = 16
 _ARRAY_INDEX: Final = re.compile(r"0|[1-9][0-9]{0,8}")
 _UNESCAPED_DOT: Final = re.compile(r"(?<!\\)\.")
+_SIMPLE_PATH: Final = re.compile(r"[\w@$ -]{1,100}(?:\.[\w@$ -]{1,100}){0,7}")
 _NOT_JSON: Final = (msgspec.MsgspecError, UnicodeError, RecursionError)
 _decode_object = msgspec.json.Decoder(dict[str, msgspec.Raw]).decode
 _decode_array = msgspec.json.Decoder(list[msgspec.Raw]).decode
@@ -45,6 +48,26 @@ def key_from_field(value: bytes, field: str, meter: WorkMeter = UNMETERED) -> by
         raise
 
 
+def key_reader(field: str) -> Callable[[bytes], bytes]:
+    """Return a function like ``key_from_field`` for one field. It is slow to build, but much faster for each value."""
+    if not _SIMPLE_PATH.fullmatch(field):
+        return lambda value: key_from_field(value, field)
+    names = field.split(".")
+    nested: Any = msgspec.Raw
+    for name in reversed(names):
+        nested = msgspec.defstruct("Level", [("inner", nested)], rename={"inner": name}, gc=False)
+    decode = msgspec.json.Decoder(nested).decode
+    innermost = attrgetter(".".join(["inner"] * len(names)))
+
+    def read(value: bytes) -> bytes:
+        try:
+            return _as_key(bytes(innermost(decode(value))), field)
+        except (ValueError, *_NOT_JSON):  # the path may lead through an array, or the value may need repairs
+            return key_from_field(value, field)
+
+    return read
+
+
 def _repaired(value: bytes) -> bytes:
     """Return the JSON object as a query reads it, without ``NaN`` or lone surrogates, or else ``value`` itself."""
     with suppress(ValueError, *_NOT_JSON):
@@ -55,10 +78,14 @@ def _repaired(value: bytes) -> bytes:
 
 def _key(record: bytes, field: str, meter: WorkMeter) -> bytes:
     try:
-        value = _find(record, field, meter)
-        key = _decode_string(value).encode() if value.startswith(b'"') else value
+        return _as_key(_find(record, field, meter), field)
     except _NOT_JSON:
         raise ValueError(f"it is not a JSON object with the field {field!r}") from None
+
+
+def _as_key(value: bytes, field: str) -> bytes:
+    """Convert the JSON text of a field to a key."""
+    key = _decode_string(value).encode() if value.startswith(b'"') else value
     if value.startswith((b"{", b"[")):
         raise ValueError(f"its field {field!r} is an object or array")
     if not key or value == b"null":

@@ -37,11 +37,14 @@ def zigzag(number: int) -> bytes:
     bit of a byte says that another follows.
     """
     rest = (number << 1) ^ (number >> 63)
+    if rest <= 0x7F:
+        return rest.to_bytes()
     encoded = bytearray()
     while rest > 0x7F:
         encoded.append(rest & 0x7F | 0x80)
         rest >>= 7
-    return bytes([*encoded, rest])
+    encoded.append(rest)
+    return bytes(encoded)
 
 
 def schema_id_of(value: bytes) -> int:

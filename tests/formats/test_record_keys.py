@@ -2,10 +2,11 @@
 
 import json
 import random
+from functools import partial
 
 import pytest
 
-from ayder.formats.record_keys import key_from_field
+from ayder.formats.record_keys import key_from_field, key_reader
 from ayder.schemas.decoding import Decode, JsonCodec
 from ayder.streams.fields.expressions import getter
 
@@ -60,3 +61,21 @@ def test_examples(value, path, key):
 def test_a_record_without_a_usable_field_has_no_key(value):
     with pytest.raises(ValueError, match="field"):
         key_from_field(value, "0.0")
+
+
+def key_or_error(read, value):
+    try:
+        return read(value)
+    except ValueError as error:
+        return str(error)
+
+
+@pytest.mark.parametrize("path", ["a", "a.b", "a.0", "a.a.b", r"a\.b", "b.0.a", "é", '"'])
+def test_a_reader_finds_the_same_keys_and_gives_the_same_errors(path):
+    chance = random.Random(path)
+    values = [json.dumps(random_value(chance, 3)).encode() for _ in range(60)]
+    values += [b'{"a":1,"a":-0}', b'{"\\u0061":1.50e1}', b'{"a":""}', b'{"a":"\xe9"}', b'{"a":1} x', b'{"a":{"b":1},"a":2}', b""]
+    values += ['{"é":"ü","\\"":true}'.encode(), b'\xef\xbb\xbf{"a":{"b":"\\n"}}']
+    read = key_reader(path)
+    for value in values:
+        assert key_or_error(read, value) == key_or_error(partial(key_from_field, field=path), value), value

@@ -16,6 +16,11 @@ class DecodedValues(Ok):
     values: list[DecodedValue]
 
 
+class EncodedValues(Ok):
+    values_b64: Annotated[list[str], "The values to produce, in Base64"]
+    warnings: NotRequired[Annotated[list[str], "Parts of the values that may not be stored as they were meant"]]
+
+
 class EncodedValue(Ok):
     value_b64: Annotated[str, "The value to produce, in Base64"]
     warnings: NotRequired[Annotated[list[str], "Parts of the value that may not be stored as they were meant"]]

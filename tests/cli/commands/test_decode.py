@@ -27,7 +27,7 @@ def test_values_are_decoded_and_failures_are_reported(cli, node, tmp_path):
     assert [list(document) for document in result.documents] == [["_error", "_value_b64"], ["cents"]]
     (tmp_path / "v2.avsc").write_text(json.dumps({**schema, "fields": [{"name": "tip", "type": "long", "default": 0}]}))
     assert "pin it" in cli("schema", "put", "fare", str(tmp_path / "v2.avsc")).err
-    cli("api", "PUT", "/broker/topics/fares/schema", '{"name":"fare","encoding":"binary","version":1}')
+    cli("api", "PUT", "/broker/topics/fares/schema", "-d", '{"name":"fare","encoding":"binary","version":1}')
     assert "another meaning" in cli("schema", "put", "fare", str(tmp_path / "v2.avsc")).err
     cli("topic", "set", "fares", "--schema", "fare", "--encoding", "binary")
     assert cli("consume", "fares", "--decode", "--from", "-1").documents == [{"tip": 0}], "the fare did not become a tip"

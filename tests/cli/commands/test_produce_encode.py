@@ -5,6 +5,7 @@ from itertools import count
 
 import pytest
 
+from ayder.cli.commands.data.produce_encode import Encoder
 from ayder.client import Client, Invalid
 
 pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("node")]
@@ -148,3 +149,32 @@ def test_create_and_set_take_the_framing(cli, client):
     header = b"\0" + number.to_bytes(4)
     assert [record.value for record in client.topic("framed").read()] == [header + ENCODED["avro"], ENCODED["avro"]]
     assert cli("topic", "create", "unframed", "--framing", "confluent").code == 2
+
+
+@pytest.mark.parametrize("has_batches", [True, False], ids=["in batches", "on a node without that route"])
+def test_many_values_keep_their_keys_order_and_line_numbers(cli, client, monkeypatch, has_batches):
+    count = 1100 if has_batches else 30
+    requests = []
+    send = Encoder._send
+
+    def counted(encoder, path, *arguments):
+        requests.append(path)
+        return send(encoder, path if has_batches else path.replace("-batch", "-unknown"), *arguments)
+
+    monkeypatch.setattr(Encoder, "_send", counted)
+    topic = binary_topic(cli, client, "avro", AVRO)
+    lines = [json.dumps({"id": number, "kind": f"é{number}"}) for number in range(count)]
+    produce = ("produce", topic.name, "--encode", "--key-field", "kind", "--batch", "2000")
+    assert cli(*produce, stdin="\n".join(lines).encode()).code == 0
+    assert len(requests) == (2 if has_batches else 1 + count)
+
+    lines[-2] = '\n{"id":"x","kind":"a"}'
+    assert f"line {count}: record {count - 1} cannot" in cli(*produce, stdin="\n".join(lines).encode()).err
+    printed = cli("consume", topic.name, "--decode", "--format", "%k %v\\n").out.decode()
+    assert printed.splitlines() == [f'é{number} {{"id":{number},"kind":"é{number}"}}' for number in range(count)]
+
+
+def test_an_empty_tombstone_in_a_batch_is_not_encoded(cli, client):
+    topic = binary_topic(cli, client, "avro", AVRO)
+    cli("produce", topic.name, "--encode", "--tombstone", "-K", "=", "a=", f"b={VALUE}", "c=", f"d={VALUE}")
+    assert [record.value for record in topic.read()] == [b"", ENCODED["avro"]] * 2

@@ -106,6 +106,7 @@ REQUESTS = {
     ],
     "POST /tickets": [{"url": "/broker/topics/TEAM-t/records"}, {"url": "/kv/TEAM-n?watch=1"}],
     "POST /broker/topics/{topic}/decode": [{"values_b64": ["e30="]}],
+    "POST /broker/topics/{topic}/encode-batch": [{"values_b64": []}],
     "POST /broker/topics": [
         {"name": "TEAM-new"},
         {"name": "TEAM-t", "schema": None},

@@ -183,3 +183,63 @@ async def test_the_decoded_size_decides_whether_a_value_is_encoded_in_a_thread(i
         response = await client.post("/broker/topics/t/decode", {"values_b64": [base64.b64encode(stored.getvalue()).decode()]})
     assert [json.loads(outcome["json"]) for outcome in response["values"]] == [value]
     assert in_thread == [is_large, is_large]
+
+
+def in_base64(values):
+    return [base64.b64encode(value).decode() for value in values]
+
+
+@pytest.mark.parametrize("encoding", ["binary", "plain-json", "avro-json"])
+@pytest.mark.parametrize("query", ["", "?plain=1"])
+async def test_a_batch_is_encoded_like_its_single_values(encoding, query, monkeypatch):
+    monkeypatch.setattr(schema_values, "_LARGE_BYTES", 60)  # so that the batch takes several turns in the thread
+    schema = record("Sale", id="long", price=MONEY, paid=["null", MILLIS], share="float")
+    prices = ['"12.50"', '"12"', "12.5", "-1.28", "1234567890123456789012345678.90"]
+    values = [
+        f'{{"id":{(-9) ** number},"price":{price},"paid":{paid},"share":0.123456789}}'.encode()
+        for number, price in enumerate(prices)
+        for paid in ("null", '"2026-03-01T10:00:00Z"')
+    ]
+    async with running() as client:
+        await client.call("PUT", "/schemas/sale", {"type": "avro", "schema": json.dumps(schema)}, ok=200)
+        await client.post("/broker/topics", {"name": "t", "schema": {"name": "sale", "encoding": encoding}})
+        singles = [await client.post(f"/broker/topics/t/encode{query}", value) for value in values]
+        batch = await client.post(f"/broker/topics/t/encode-batch{query}", {"values_b64": in_base64(values)})
+        assert batch["values_b64"] == [single["value_b64"] for single in singles]
+        assert batch.get("warnings") == singles[0].get("warnings")
+
+        values[7] = values[7].replace(b"-1.28", b"-1.281")
+        mismatch = await client.post(f"/broker/topics/t/encode-batch{query}", {"values_b64": in_base64(values)}, ok=422)
+        assert (mismatch["record"], mismatch["path"]) == (7, "$.price")
+        assert client.application.bodies.held == 0
+
+
+@pytest.mark.parametrize(("kind", "bits"), [("int", 31), ("long", 63)])
+def test_the_limits_of_integers(kind, bits):
+    for number in (-(1 << bits), -65, -64, 0, 63, 64, (1 << bits) - 1):
+        assert fastavro.schemaless_reader(io.BytesIO(encode_avro(f'"{kind}"', b"%d" % number)), kind) == number
+    for text in (b"%d" % (1 << bits), b"%d" % (-(1 << bits) - 1), b"true"):
+        with pytest.raises(Undecodable):
+            encode_avro(f'"{kind}"', text)
+
+
+@pytest.mark.parametrize("page_bytes", [1, 1 << 20])
+async def test_records_that_are_looked_up_together_are_decoded_as_if_alone(page_bytes, monkeypatch):
+    monkeypatch.setattr(schema_values, "_PAGE_BYTES", page_bytes)
+    async with running() as client:
+        await client.call("PUT", "/schemas/n", {"type": "avro", "schema": '"long"'}, ok=200)
+        await client.post("/broker/topics", {"name": "t", "partitions": 2, "schema": {"name": "n", "encoding": "binary"}})
+        tombstone = {"key": "a", "value": "", "headers": {"ayder-tombstone": "1"}}
+        lines = [{"key": "a", "value": "0"}, tombstone, {"value": "0"}, {"key": "a", "value": "0"}]
+        for partition, batch in [(0, lines), (1, lines[::-1]), (0, lines[1:])]:
+            body = "\n".join(map(json.dumps, batch)).encode()
+            await client.post(f"/broker/topics/t/produce-ndjson?format=records&partition={partition}", body)
+
+        async def decoded(positions):
+            body = {"values_b64": [""] * len(positions), "positions": positions}
+            return (await client.post("/broker/topics/t/decode", body))["values"]
+
+        positions = [[partition, offset] for offset in (8, 7, 6, 5, 4, 2, 1, 0, 1) for partition in (0, 1, 2)]
+        together = await decoded(positions)
+        assert together == [(await decoded([position]))[0] for position in positions]
+        assert len({outcome["error"] for outcome in together}) == 2, "a tombstone, and too short"

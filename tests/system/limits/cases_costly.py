@@ -168,6 +168,7 @@ def items(kind, encoding, fields, count):
 
 
 WIDE = {"kind": OneOf("proto", "avro"), "encoding": OneOf("binary", "json"), "fields": OneOf(29, 900)}
+CONVERTING = [f"{TOPIC}/{action}" for action in ("decode", "encode", "encode-batch", "produce")]
 
 
 @costly(f"{TOPIC}/decode", kind=WIDE["kind"])
@@ -178,20 +179,20 @@ def values_that_expand(api, kind, encoding="binary", fields=29):
     )
 
 
-@costly(f"{TOPIC}/decode", f"{TOPIC}/encode", f"{TOPIC}/produce", **WIDE, size=OneOf(16 * KIB, MIB))
+@costly(*CONVERTING, **WIDE, size=OneOf(16 * KIB, MIB))
 def value_of_many_items(api, kind, encoding, fields, size):
     topic, action = topic_of_items(api, kind, encoding, fields), api.route.rpartition("/")[2]
-    sent_as = "json" if action == "encode" else encoding
+    sent_as = "json" if action.startswith("encode") else encoding
     value = items(kind, sent_as, fields, (size - 20) // (3 if sent_as == "json" else len(items(kind, sent_as, fields, 1))))
-    body = {"values_b64": [base64.b64encode(value).decode()] * 5} if action == "decode" else value
+    body = {"values_b64": [base64.b64encode(value).decode()] * 5} if action in ("decode", "encode-batch") else value
     return Request(f"/broker/topics/{topic}/{action}", body, beyond=True)
 
 
-@costly(f"{TOPIC}/decode", f"{TOPIC}/encode", f"{TOPIC}/produce", filler=FILLER, kind=OneOf("proto", "avro"))
+@costly(*CONVERTING, filler=FILLER, kind=OneOf("proto", "avro"))
 def checked_filler(api, filler, kind):
     topic, action = topic_of_items(api, kind, "json", 29), api.route.rpartition("/")[2]
     value = b'{"items":%b}' % FILLERS[filler](MIB - 20)
-    body = {"values_b64": [base64.b64encode(value).decode()] * 5} if action == "decode" else value
+    body = {"values_b64": [base64.b64encode(value).decode()] * 5} if action in ("decode", "encode-batch") else value
     return Request(f"/broker/topics/{topic}/{action}", body, beyond=True)
 
 

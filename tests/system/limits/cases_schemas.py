@@ -98,6 +98,13 @@ def encoded_value(api, size):
     return Request(f"/broker/topics/{topic}/encode", b'"' + b"v" * (size - 2) + b'"')
 
 
+@case("POST /broker/topics/{topic}/encode-batch", body_limit=PRODUCE_BODY, values=Range(1000))
+def encoded_values(api, values):
+    api.ok("PUT", "/schemas/string", STRING)
+    topic = api.topic(schema={"name": "string", "encoding": "binary"})
+    return Request(f"/broker/topics/{topic}/encode-batch", {"values_b64": ["InYi"] * values})
+
+
 @case("POST /broker/topics/{topic}/produce", body_limit=PRODUCE_BODY, size=Range(MIB, 2))
 def checked_value(api, size):
     api.ok("PUT", "/schemas/string", STRING)
