@@ -36,12 +36,11 @@ def test_a_tombstone_without_a_key_flag_is_rejected(cli: Cli, arguments: list[st
 
 @pytest.mark.slow
 @pytest.mark.parametrize("encoding", ["binary", "json"])
-def test_a_tombstone_that_lacks_the_value_for_a_schema_is_explained(cli, tmp_path, encoding):
+def test_a_topic_with_a_schema_accepts_an_empty_tombstone(cli, tmp_path, encoding):
     schema = tmp_path / "row.avsc"
     schema.write_text('{"type":"record","name":"Row","fields":[{"name":"id","type":"long"}]}')
     assert cli("schema", "put", "row", str(schema)).code == 0
     cli("topic", "create", encoding, "--schema", "row", "--encoding", encoding)
     for arguments in (["-k", "ann"], ["-k", "ann", "--encode"], ["-K", ":", "ann:", "bob:"]):
-        result = cli("produce", encoding, "--tombstone", *arguments)
-        assert result.code == 1
-        assert "tombstone needs a valid value" in result.err
+        assert cli("produce", encoding, "--tombstone", *arguments).code == 0
+    assert cli("consume", encoding, "--decode", "--format", "%v.").out == b"...."
