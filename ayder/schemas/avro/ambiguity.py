@@ -9,8 +9,9 @@ difference that it reports is real, but it can miss one that needs a rare value.
 
 from __future__ import annotations
 
-from collections.abc import Mapping
-from functools import lru_cache
+from collections.abc import Mapping, Sequence
+from contextlib import suppress
+from functools import cache, lru_cache
 from itertools import islice
 from typing import Any, Final
 
@@ -27,12 +28,17 @@ _CACHED_VERSIONS: Final = 20
 _MAX_NAMED_FIELDS: Final = 50
 
 
-def ambiguity(new_text: str, old_texts: Mapping[int, str]) -> str | None:
-    """Describe how the new schema misreads values of these versions, which are keyed by their numbers, or return ``None``."""
+def ambiguity(new_text: str, old_texts: Mapping[int, str], *, as_read_now: bool = False) -> str | None:
+    """Describe how the new schema misreads values of these versions, which are keyed by their numbers, or return ``None``.
+
+    A topic takes a value for the newest version that it fits. With ``as_read_now``, a value that keeps that meaning is not
+    reported. Otherwise a field could not be renamed twice, and one accepted misreading would prevent every further version.
+    """
     versions = []
     fields: dict[str, None] = {}  # an ordered set
     for version, old_text in sorted(old_texts.items()):
-        if misread := misread_fields(new_text, old_text):
+        later_texts = [old_texts[later] for later in sorted(old_texts, reverse=True) if as_read_now and later > version]
+        if misread := misread_fields(new_text, old_text, later_texts):
             versions.append(f"version {version}")
             fields.update(dict.fromkeys(misread))
     if not versions:
@@ -42,30 +48,25 @@ def ambiguity(new_text: str, old_texts: Mapping[int, str]) -> str | None:
     return f"binary values of {' or '.join(versions)} can also be read as this version, with another meaning (fields: {names})"
 
 
-def misread_fields(new_text: str, old_text: str) -> list[str]:
-    """Return the top-level fields that were found to be wrong when the new schema accepts a value of the old one."""
-    try:
-        # Decode the old samples as if the new version had written them. Those that it rejects do no harm.
-        naive_codec = AvroCodec(new_text)
-        naive_results = {}
-        for sample in _samples(old_text):
-            naive = _fields(naive_codec, sample)
-            if naive is not None:
-                naive_results[sample] = naive
-        if not naive_results:
-            return []
-        # This codec knows that the old version wrote them, and converts them to the new one.
-        correct_codec = AvroCodec(new_text, writer_schema_text=old_text)
-    except SchemaRefused:  # without both codecs, there is nothing to compare
-        return []
+def misread_fields(new_text: str, old_text: str, later_texts: Sequence[str] = ()) -> list[str]:
+    """Return the top-level fields that were found to be wrong when the new schema accepts a value of the old one.
 
+    A value that also fits one of ``later_texts`` counts as written with the first such schema.
+    """
+    codec = cache(AvroCodec)
     wrong: dict[str, None] = {}  # an ordered set
-    for sample, naive in naive_results.items():
-        correct = _fields(correct_codec, sample) or {}  # if the sample should have been rejected, every field is wrong
-        for name in naive:
-            # The values are compared as text, because one may be NaN.
-            if name not in correct or repr(naive[name]) != repr(correct[name]):
-                wrong[name] = None
+    with suppress(SchemaRefused):  # without the codecs, there is nothing to compare
+        for sample in _samples(old_text):
+            naive = _fields(codec(new_text), sample)  # as if the new version had written it
+            if naive is None:  # a sample that is rejected does no harm
+                continue
+            writer_text = next((text for text in later_texts if _fields(codec(text), sample) is not None), old_text)
+            # If the sample should have been rejected, every field is wrong.
+            correct = _fields(codec(new_text, writer_schema_text=writer_text), sample) or {}
+            for name in naive:
+                # The values are compared as text, because one may be NaN.
+                if name not in correct or repr(naive[name]) != repr(correct[name]):
+                    wrong[name] = None
     return list(wrong)
 
 

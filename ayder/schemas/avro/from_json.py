@@ -47,6 +47,7 @@ Tag = Callable[[list[Any], int], str | None]
 """A function that returns the name that marks values of a union's branch, or ``None``. See ``Resolution.tag``."""
 _INT: Final = range(-(1 << 31), 1 << 31)
 _LONG: Final = range(-(1 << 63), 1 << 63)
+_EXACT_INTEGERS: Final = {"float": range(-(1 << 24), 1 << 24), "double": range(-(1 << 53), 1 << 53)}
 _MAX_WORK: Final = 20_000
 """Maximum number of items and failed union branches per value, so that decoding does not block the event loop."""
 _SPARE_FIELDS: Final = 50_000
@@ -217,7 +218,14 @@ class JsonReader:
         return read
 
     def _floating(self, kind: str) -> Read:
+        is_double = kind == "double"
+        exact_integers = _EXACT_INTEGERS[kind]
+
         def read(value: Any, path: Path) -> float:
+            if is_double and type(value) is float:
+                return value
+            if type(value) is int and value in exact_integers:
+                return float(value)
             number = value if type(value) is float else _floating(value, path)
             if self._open_choices and not decodes_to(kind, value, value):
                 self._changed += 1
@@ -426,6 +434,7 @@ class JsonReader:
         if self._is_in_default:
             return self._first_fitting(reads, value, path)
         changed_before = self._changed
+        path_of_text = self.path_of_text
         inexact = []
         advice = ""
         self._open_choices += 1
@@ -438,6 +447,8 @@ class JsonReader:
                     raise
                 except _Mismatch as error:
                     advice = advice or error.advice
+                    if not inexact:  # the note is not about the branch that is taken
+                        self.path_of_text = path_of_text
                 else:
                     if self._changed == changed_before:
                         return result

@@ -273,4 +273,6 @@ def test_avro_topics_with_bytes_whose_kind_of_json_is_undecided_are_listed(cli, 
         client.api("PUT", "/broker/topics/undecided/schema", {"name": "blob", "version": 1})
         client.api("PUT", "/broker/topics/decided/schema", {"name": "blob", "encoding": "avro-json"})
         results = map(json.loads, cli("doctor", "--json", "-s", server.url).out.splitlines())
-    assert [result["text"].split()[1] for result in results if result["subject"] == "encodings"] == ["undecided"]
+    [finding] = (result for result in results if result["subject"] == "encodings")
+    assert finding["text"].startswith("topic undecided ")
+    assert '{"name":"blob","version":1,"encoding":"ENCODING","framing":"none"}' in finding["fix"]

@@ -107,7 +107,7 @@ HISTORIES = {
         [],
     ),
     "a protobuf name is used again": (
-        [(proto("int32 a = 1;"), {"a": 1}), (proto("int32 a = 2;"), {"a": 2})],
+        [(proto("int32 a = 1;"), {"a": 1}), (proto("int32 a = 2;") | {"compatibility": "none"}, {"a": 2})],
         "a",
         ["a"],
     ),

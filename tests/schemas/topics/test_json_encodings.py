@@ -60,6 +60,26 @@ async def test_records_keep_their_meaning_through_every_setting():
         assert await prices(client, {"schema_text": PRICED, "encoding": "json"}) == [1]  # it cannot tell the others apart
 
 
+@pytest.mark.parametrize("encoding", ["json", "avro-json"])
+async def test_a_topic_keeps_its_kind_of_json_through_binary_and_through_no_schema(encoding):
+    async with running() as client:
+        await create_undecided(client)
+        await set_schema(client, encoding=encoding)
+        await set_schema(client, encoding="binary")
+        assert await set_schema(client) == encoding
+        await client.call("DELETE", "/broker/topics/t/schema", ok=200)
+        assert await set_schema(client) == encoding
+
+
+def test_only_the_branch_that_is_taken_can_have_a_decimal_that_reads_as_a_number():
+    charge = json.loads(record(("code", MONEY), ("count", "long"))) | {"name": "Charge"}
+    note = json.loads(record(("code", "string"), ("count", "string"))) | {"name": "Note"}
+    codec = AvroCodec(json.dumps([charge, note]), encoding="json")
+    assert codec.decode(b'{"code":"12","count":"many"}') == {"code": "12", "count": "many"}
+    with pytest.raises(Undecodable, match="plain-json"):
+        codec.decode(b'{"code":"12","count":1}')
+
+
 @pytest.mark.parametrize("kind", [MONEY, FIXED_MONEY, ["null", MONEY], [MONEY, "long"]])
 async def test_a_json_topic_rejects_text_that_reads_as_a_number(kind):
     async with running() as client:

@@ -9,7 +9,7 @@ from ayder.schemas.errors import Undecodable
 from ayder.schemas.protobuf.codec import ProtobufCodec
 from tests.schemas.evolving_topic import ORDER, PRICED, SOLD, SWAPPED, check_every_path, create, send
 from tests.schemas.orders import put as register
-from tests.schemas.orders import record
+from tests.schemas.orders import put_while_pinned, record
 from tests.streams import latest_tables
 from tests.streams.stream_requests import put, until_read
 from tests.support.in_process import running
@@ -39,6 +39,14 @@ async def test_a_version_that_would_misread_a_producer_needs_a_pinned_topic(sett
         await create(client, PRICED, **setting)
         response = await register(client, "s", SWAPPED, ok=status)
         assert ("pin it to version 1" in str(response)) == (status == 409)
+
+
+async def test_a_version_that_reads_values_as_the_latest_one_does_needs_no_pinned_topic():
+    async with running() as client:
+        await create(client, PRICED)
+        await put_while_pinned(client, "s", SWAPPED)
+        await register(client, "s", record(("cents", "long", 0), ("qty", "long", 0)))
+        await register(client, "s", record(("qty", "long", 0), ("cents", "long", 0)), ok=409)
 
 
 @pytest.mark.parametrize("framing", ["none", "confluent"])

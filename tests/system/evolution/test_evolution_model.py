@@ -14,7 +14,7 @@ from dataclasses import dataclass
 
 import pytest
 
-from ayder.client import Client, Refused
+from ayder.client import Client, Conflict, Refused
 from tests.support.server import Server
 from tests.support.soak import in_soak
 from tests.support.waiting import wait_for
@@ -90,7 +90,16 @@ class Model:
 
     # -- actions --
     def register(self, version):
-        response = self.api("PUT", "/schemas/s", {"type": self.language.type, "schema": self.language.text(version)})
+        registration = {"type": self.language.type, "schema": self.language.text(version)}
+        try:
+            response = self.api("PUT", "/schemas/s", registration)
+        except Conflict as error:
+            if self.is_framed or "pin it" not in str(error):
+                raise
+            setting = {"name": "s", "encoding": "binary"}
+            self.api("PUT", "/broker/topics/t/schema", setting | {"version": version.number - 1})
+            response = self.api("PUT", "/schemas/s", registration)
+            self.api("PUT", "/broker/topics/t/schema", setting)
         assert response["version"] == version.number
         self.versions.append(version)
         self.warnings[version.number] = response.get("warnings", [])
@@ -112,13 +121,14 @@ class Model:
 
     def as_accepted(self, record):
         """Return the record that an unframed value is taken for. If that is not what its producer meant, expect a warning."""
-        latest = self.versions[-1]
-        value = self.language.read(record.data, latest, latest)
-        for field in latest.fields:
+        for taken_for in reversed(self.versions):
+            if value := self.language.read_exactly(record.data, taken_for):
+                break
+        for field in taken_for.fields:
             written = record.writer.field(field.identity)
             is_wrong = value[field.name] != record.value[written.name] if written else bool(value[field.name])
-            assert not is_wrong or names_field(self.warnings[latest.number], field.name), (record, latest)
-        return record if self.language.type == "proto" else Record(latest, record.data, value)
+            assert not is_wrong or names_field(self.warnings[taken_for.number], field.name), (record, taken_for)
+        return record if self.language.type == "proto" else Record(taken_for, record.data, value)
 
     def add_readers(self):
         reader = self.versions[-1]

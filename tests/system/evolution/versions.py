@@ -98,6 +98,15 @@ class Avro:
         except fastavro.read.SchemaResolutionError:
             return None
 
+    def read_exactly(self, data, version):
+        """Return the value if the bytes fit this version, whichever wrote them, or else ``None``."""
+        source = io.BytesIO(data)
+        try:
+            value = fastavro.schemaless_reader(source, self._schema(version))
+        except (EOFError, IndexError, ValueError, OverflowError, MemoryError):
+            return None
+        return value if source.tell() == len(data) else None
+
     @staticmethod
     @functools.cache
     def _schema(version):
@@ -124,6 +133,9 @@ class Protobuf:
     def read(self, data, writer, reader):
         message = self._class(reader).FromString(data)
         return {field.name: getattr(message, field.name) for field in message.DESCRIPTOR.fields}
+
+    def read_exactly(self, data, version):
+        return self.read(data, version, version)
 
     @classmethod
     @functools.cache

@@ -27,6 +27,7 @@ def registration(extra_fields):
 class Schemas(Feature):
     async def start(self):
         self.ids, self.trips, self.highest_id = [], [], 0
+        self.has_topics = False
         await self.evolve()
         await self.api("POST", "/broker/topics", {"name": "trips", "partitions": 1})
         await self.enforce_schema()
@@ -42,12 +43,13 @@ class Schemas(Feature):
         )
         await self.api("POST", "/broker/topics", {"name": "notes", "partitions": 1})
         self.notes = []
+        self.has_topics = True
 
     async def break_compatibility(self):
         """Register a version that cannot read any earlier one, whose records must keep their own field."""
         self.shift_versions += 1
         schema = {"type": "record", "name": "Shift", "fields": [{"name": f"end{self.shift_versions}", "type": TIME}]}
-        await self.api("PUT", "/schemas/shift", {"type": "avro", "schema": json.dumps(schema), "compatibility": "none"})
+        await self.register_ambiguous("shift", schema, compatibility="none")
 
     async def produce_shift(self):
         self.shifts.append({f"end{self.shift_versions}": "24:00:00.000"})
@@ -66,7 +68,19 @@ class Schemas(Feature):
         """Register a version that would misread every value of the previous one, because the values have no header."""
         self.fare_fields = [{**field, "default": next(self.app.numbers)} for field in reversed(self.fare_fields)]
         schema = {"type": "record", "name": "Fare", "fields": [*self.fare_fields, {"name": "tip", "type": MONEY}]}
-        await self.api("PUT", "/schemas/fare", {"type": "avro", "schema": json.dumps(schema)})
+        await self.register_ambiguous("fare", schema)
+
+    async def register_ambiguous(self, name, schema, **options):
+        """Register a version while the schema's topic, if it exists yet, is pinned to the previous one."""
+        path = f"/broker/topics/{name}s"
+        setting = None
+        if self.has_topics:
+            setting = (await self.api("GET", path))["schema"]
+            latest = await self.api("GET", f"/schemas/{name}")
+            await self.api("PUT", f"{path}/schema", setting | {"version": latest["version"]})
+        await self.api("PUT", f"/schemas/{name}", {"type": "avro", "schema": json.dumps(schema), **options})
+        if setting is not None:
+            await self.api("PUT", f"{path}/schema", setting)
 
     def steps(self):
         return {
@@ -104,7 +118,8 @@ class Schemas(Feature):
         await self.enforce_schema()
 
     async def change_format(self):
-        setting = {"encoding": self.random.choice(["binary", "json"]), "framing": self.random.choice(["none", "confluent"])}
+        encoding = self.random.choice(["binary", "plain-json", "avro-json"])
+        setting = {"encoding": encoding, "framing": self.random.choice(["none", "confluent"])}
         await self.api("PUT", "/broker/topics/fares/schema", {"name": "fare", **setting})
 
     async def produce(self):
