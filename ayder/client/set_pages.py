@@ -1,17 +1,22 @@
-"""Decodes the JSON page of a read of several topics.
+"""Decodes the page of a read of several topics.
 
-msgspec also decodes the base64, and is several times as fast as ``json`` and ``base64``. Importing it slows the start
-of a program, so only such a read imports this module.
+That is a line of JSON followed by binary frames or, from a node of release 0.14.0, a line that has the records too. msgspec also
+decodes their base64, and is several times as fast as ``json`` and ``base64``. Importing it slows the start of a program, so only
+such a read imports this module.
 """
 
 from __future__ import annotations
 
+from collections.abc import Callable, Mapping
+from itertools import islice
 from typing import Any
 
 import msgspec
 
+from ayder.client.records import R, frame_positions, frame_records
 
-class PageMessage(msgspec.Struct, gc=False):
+
+class _Message(msgspec.Struct, gc=False):
     topic: str
     partition: int
     offset: int
@@ -22,7 +27,6 @@ class PageMessage(msgspec.Struct, gc=False):
 
 
 class SetPage(msgspec.Struct):
-    messages: list[PageMessage]
     next_cursor: str
     truncated: bool
     topic_ids: dict[str, str]
@@ -30,6 +34,23 @@ class SetPage(msgspec.Struct):
     unmatched: list[str] = []
     skipped: list[dict[str, Any]] = []
     deleted: list[dict[str, Any]] = []
+    messages: list[_Message] = []
+    frames: list[tuple[str, int]] = []
+    """Each run of frames, as its topic and their number."""
+    body: bytes = b""
+    """The whole response, if it has frames."""
+
+    def records(self, factories: Mapping[str, Callable[..., R]]) -> list[R]:
+        """Create each record with the factory of its topic, which takes the same arguments as ``Record``."""
+        records = [
+            factories[each.topic](each.topic, each.partition, each.offset, each.timestamp_ms, each.key, each.value, each.headers)
+            for each in self.messages
+        ]
+        positions = frame_positions(self.body, self.body.find(b"\n") + 1)
+        for topic, count in self.frames:
+            for at in islice(positions, count):
+                records += frame_records(topic, self.body, at, factories[topic])
+        return records
 
 
 _decoder = msgspec.json.Decoder(SetPage)
@@ -37,7 +58,11 @@ _decoder = msgspec.json.Decoder(SetPage)
 
 def decode_page(body: bytes) -> SetPage:
     """Raises ``ValueError`` if the body is no such page."""
+    line_end = body.find(b"\n")
     try:
-        return _decoder.decode(body)
+        page = _decoder.decode(body if line_end < 0 else body[:line_end])
     except msgspec.DecodeError as error:
         raise ValueError(str(error)) from None
+    if page.frames:
+        page.body = body
+    return page

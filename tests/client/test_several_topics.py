@@ -1,5 +1,6 @@
 """Reading a pattern of topics, and a group's ``default_from``."""
 
+import random
 import uuid
 from functools import partial
 
@@ -36,6 +37,25 @@ def test_a_pattern_gives_the_same_records_as_its_topics(ayder, prefix, monkeypat
     for arguments in ({"start": 0}, {"partition": 0}):
         with pytest.raises(ValueError, match="single topic"):
             list(several.read(**arguments))
+
+
+@pytest.mark.parametrize("accept", ["application/vnd.ayder.frames", "application/json"], ids=["current", "previous release"])
+def test_each_format_of_a_page_gives_the_records_that_were_sent(ayder, prefix, monkeypatch, accept):
+    monkeypatch.setattr("ayder.client.several_topics._ACCEPT", accept)
+    draw = random.Random(1)
+    sent = {(f"{prefix}.{name}", partition): [] for name in "ab" for partition in (0, 1)}
+    for topic, partition in [*sent, *draw.choices(list(sent), k=8)]:
+        keys = draw.choice([[b""], [b"", b"\n", b"key"]])
+        headers = draw.choice([[{}], [{}, {"h": "1"}, {"h": "é"}]])
+        batch = [(draw.choice([b"", b"\n", b"\xff"]), draw.choice(keys), draw.choice(headers)) for _ in range(draw.randint(1, 5))]
+        ayder.topic(topic).send_batch([Message(*fields) for fields in batch], partition=partition)
+        sent[topic, partition] += batch
+
+    received = {place: [] for place in sent}
+    for record in ayder.topic(f"{prefix}.*").read(page_size=25):
+        received[record.topic, record.partition].append((record.value, record.key, dict(record.headers)))
+        record.headers["changed"] = "by the program"
+    assert received == sent
 
 
 def test_a_group_outlives_new_deleted_and_recreated_topics(ayder, prefix, caplog):

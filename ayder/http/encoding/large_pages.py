@@ -99,11 +99,16 @@ def _has_many_escapes(slices: list[Slice]) -> bool:
 async def render_in_thread(slices: list[Slice], content_type: bytes, *, b64: bool, fields: bytes = b"") -> bytes:
     """Encode a non-empty page in a worker thread, with the same result as ``pages.render``."""
     if content_type == BINARY:
-        return await _encode_in_turn(slices, partial(_join_frames, slices))
+        return await join_frames(slices)
     if content_type == NDJSON:
         return await join_messages(slices, b"", repeat(b"}\n"), b64=b64)
     count = sum([piece.last - piece.first for piece in slices])
     return await join_messages(slices, b'{"messages":[', chain(repeat(b"},", count - 1), [b"}]," + fields]), b64=b64)
+
+
+async def join_frames(slices: list[Slice], start: bytes = b"") -> bytes:
+    """Build a binary page after ``start`` in a worker thread."""
+    return await _encode_in_turn(slices, partial(_join_frames, start, slices))
 
 
 async def join_messages(slices: list[Slice], start: bytes, endings: Iterable[bytes], *, b64: bool) -> bytes:
@@ -172,8 +177,8 @@ def _escaped(value: memoryview, meter: WorkMeter) -> list[bytes] | None:
     return parts
 
 
-def _join_frames(slices: list[Slice], meter: WorkMeter) -> bytes:
-    parts = binary_parts(slices)
+def _join_frames(start: bytes, slices: list[Slice], meter: WorkMeter) -> bytes:
+    parts = [start, *binary_parts(slices)]
     body = io.BytesIO(bytes(sum(map(len, parts))))  # ``bytes.join`` would hold the GIL while it copies memoryviews
     for part in parts:
         body.writelines(_pieces(memoryview(part), meter))

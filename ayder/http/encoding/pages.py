@@ -33,6 +33,8 @@ from ayder.model.runs import HEADERS, KEYS, TIMESTAMPS, decode_text_headers
 
 NDJSON = b"application/x-ndjson"
 BINARY = b"application/octet-stream"
+NAMED_FRAMES = b"application/vnd.ayder.frames"
+"""The binary page of several topics. A line of JSON, which names the topic of each frame, precedes the frames."""
 
 _FRAME = struct.Struct("<IIQqIBBHIII")
 _FRAGMENT_RECORDS = 100

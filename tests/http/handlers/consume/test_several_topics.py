@@ -30,6 +30,24 @@ def named_values(messages):
     return [(message["topic"], message["value"]) for message in messages]
 
 
+@pytest.mark.parametrize("is_large", [False, True])
+async def test_a_binary_page_has_the_fields_of_a_json_page_and_then_each_topics_frames(monkeypatch, is_large):
+    async with running() as client:
+        await client.produce("o.a", b"1", b"2", partition=0)
+        await client.produce("o.b", b"3", partition=1)
+        fields = await client.get(READ)
+        frames = [
+            (await client.call("GET", f"/broker/topics/{topic}/records", headers={b"accept": b"application/octet-stream"})).body
+            for topic in ("o.a", "o.b")
+        ]
+        monkeypatch.setattr("ayder.http.handlers.consume.several_topics.is_slow", lambda *_, **__: is_large)
+        page = await client.call("GET", READ, headers={b"accept": b"application/vnd.ayder.frames, application/json"}, ok=200)
+    line, _, rest = page.body.partition(b"\n")
+    del fields["messages"]
+    assert json.loads(line) == {**fields, "frames": [["o.a", 1], ["o.b", 1]]}
+    assert rest == b"".join(frames)
+
+
 async def create(client, *names, **settings):
     await client.post_together("/broker/topics", [{"name": name, "partitions": 1, **settings} for name in names])
 
