@@ -64,6 +64,19 @@ def test_a_group_with_running_members_is_refused_unless_the_command_shares(cli, 
             service.terminate()
 
 
+@pytest.mark.slow
+def test_a_member_that_waits_for_its_partitions_also_causes_a_refusal(cli, node, client):
+    client.topic("awaited").create(1)
+    client.topic("awaited").send("first")
+    list(client.group("waiting").read("awaited", follow=True, limit=1))  # the members now wait for this reader
+    with start(node, "awaited", "-g", "waiting", "--share") as service:
+        try:
+            assert b"is waiting" in service.stderr.readline()
+            assert cli("consume", "awaited", "-g", "waiting").code == REFUSED
+        finally:
+            service.terminate()
+
+
 def test_latest_applies_only_to_a_new_group_and_erased_records_are_skipped(cli, client):
     topic = client.topic("restarted")
     topic.send("before", partition=0)

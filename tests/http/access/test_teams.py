@@ -5,6 +5,7 @@ import contextlib
 import json
 import re
 from types import SimpleNamespace
+from unittest.mock import ANY
 
 import pytest
 
@@ -103,8 +104,8 @@ async def test_a_shared_group_lists_only_the_teams_own_members(tmp_path):
         await operator.call("PUT", "/broker/groups/shared/members/both", {"topics": "*-out"}, ok=200)
         assert len((await operator.get("/broker/groups/shared"))["members"]) == 3
         assert (await red.get("/broker/groups/shared"))["members"] == [
-            {"member": "both", "partitions": {"red-out": [0]}},
-            {"member": "red-m", "partitions": {"red-t": [0]}},
+            {"member": "both", "topics": ["red-out"], "partitions": {"red-out": [0]}, "silent_ms": ANY},
+            {"member": "red-m", "topics": ["red-t"], "partitions": {"red-t": [0]}, "silent_ms": ANY},
         ]
 
 

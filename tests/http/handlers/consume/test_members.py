@@ -324,11 +324,11 @@ async def test_a_description_lists_members_only_for_the_topics_that_the_token_ca
         await Member(client, "ann", "t,u").settle()
         await Member(client, "bob", "v").settle()
         assert (await client.get("/broker/groups/g"))["members"] == [
-            {"member": "ann", "partitions": {"t": [0, 1], "u": [0, 1]}, "silent_ms": ANY},
-            {"member": "bob", "partitions": {"v": [0, 1]}, "silent_ms": ANY},
+            {"member": "ann", "topics": ["t", "u"], "partitions": {"t": [0, 1], "u": [0, 1]}, "silent_ms": ANY},
+            {"member": "bob", "topics": ["v"], "partitions": {"v": [0, 1]}, "silent_ms": ANY},
         ]
         assert (await client.holding("team").get("/broker/groups/g"))["members"] == [
-            {"member": "ann", "partitions": {"t": [0, 1]}, "silent_ms": ANY}
+            {"member": "ann", "topics": ["t"], "partitions": {"t": [0, 1]}, "silent_ms": ANY}
         ]
         await trio.sleep(LEASE_S + 1)
         assert (await client.get("/broker/groups/g"))["members"] == []
