@@ -41,6 +41,17 @@ async def test_a_rocket_topic_is_read_without_sharing():
         assert (ann.handled, ann.error) == ([("t", 0, 0)], None)
 
 
+@pytest.mark.parametrize("storage", ["sealed", "rocket"])
+async def test_latest_skips_nothing_of_a_topic_that_is_created_later(storage):
+    async with simulated() as world:
+        ann = world.member("ann", start="latest")
+        await trio.sleep(2.5)
+        await world.leader.post("/broker/topics", {"name": "t", "partitions": 1, "storage": storage})
+        await world.produce(partitions=1)
+        await trio.sleep(5)
+        assert (ann.handled, ann.error) == ([("t", 0, 0)], None)
+
+
 @pytest.mark.parametrize(("start", "offsets"), [("latest", [1]), ("earliest", [0, 1])])
 async def test_latest_applies_only_to_a_new_group_and_any_other_start_replays(start, offsets):
     async with simulated() as world:
@@ -137,17 +148,33 @@ def slow_copier(world, name, *, commits, is_old):
 
 @pytest.mark.parametrize("is_old", [False, True], ids=["current", "previous release"])
 @pytest.mark.parametrize("commits", ["plain", "transaction", "conditional"])
-@pytest.mark.parametrize("replicas", [1, 2])
+@pytest.mark.parametrize("replicas", [1, 2, 3])
 async def test_a_handler_that_outlasts_its_lease_does_not_repeat_a_record_for_ever(replicas, commits, is_old):
-    is_stuck = is_old and (replicas, commits) == (2, "transaction")  # that leader could not refuse the second transaction
     async with simulated() as world:
         await world.create(partitions=1, records=2)
         await world.create("out", 1)
         processes = [slow_copier(world, f"p{number}", commits=commits, is_old=is_old) for number in range(replicas)]
-        await trio.sleep(45)
+        await trio.sleep(50)
         assert [process.error for process in processes if process.error] == []
-        assert await world.committed() == ({} if is_stuck else {0: 2})
-        assert await outputs(world) == ([] if is_stuck or commits == "plain" else ["0", "1"])
+        assert await world.committed() == {0: 2}
+        assert await outputs(world) == ([] if commits == "plain" else ["0", "1"])
+
+
+async def test_under_the_previous_release_a_lapsed_members_transaction_leaves_the_record_to_a_healthy_owner():
+    async def copy(record):
+        await trio.sleep(8)  # ann's transaction comes meanwhile
+        async with bob.client.transaction() as changes:
+            changes.send("out", "bob")
+            changes.commit("g", record)
+
+    async with simulated() as world:
+        await world.create(partitions=1, records=1)
+        await world.create("out", 1)
+        slow_copier(world, "ann", commits="transaction", is_old=True)
+        await trio.sleep(1)
+        bob = world.member("bob", "t", copy)
+        await trio.sleep(30)
+        assert await outputs(world) == ["bob"]
 
 
 async def test_a_transaction_with_another_token_is_sent_again_to_the_previous_release():
