@@ -275,4 +275,4 @@ def test_avro_topics_with_bytes_whose_kind_of_json_is_undecided_are_listed(cli, 
         results = map(json.loads, cli("doctor", "--json", "-s", server.url).out.splitlines())
     [finding] = (result for result in results if result["subject"] == "encodings")
     assert finding["text"].startswith("topic undecided ")
-    assert '{"name":"blob","version":1,"encoding":"ENCODING","framing":"none"}' in finding["fix"]
+    assert '{"name":"blob","version":1,"encoding":"ENCODING","framing":"none"}' in finding["mend"]
