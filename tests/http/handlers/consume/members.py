@@ -4,7 +4,12 @@ from contextlib import asynccontextmanager
 
 import trio
 
+from ayder.broker.sharing.members import LEASE_MS
 from tests.support.in_process import running
+from tests.support.three_nodes import three_nodes
+
+LEASE_S = LEASE_MS / 1000
+SLOW_TIMERS = {"raft__tick_ms": 250, "raft__heartbeat_interval_ms": 500, "raft__election_timeout_ms": 2500}
 
 
 class Member:
@@ -68,6 +73,15 @@ async def one_member(toml="", **settings):
         ann = Member(client, "ann")
         assert await ann.settle() == {"t": [0, 1]}
         yield client, ann
+
+
+@asynccontextmanager
+async def one_member_in_a_cluster():
+    async with three_nodes(**SLOW_TIMERS) as cluster:
+        await create(cluster.leader, "t")
+        ann = Member(cluster.leader, "ann")
+        await ann.settle()
+        yield cluster, ann
 
 
 async def split(ann):

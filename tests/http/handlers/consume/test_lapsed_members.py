@@ -6,8 +6,15 @@ import pytest
 
 from ayder.broker.sharing import lapsed
 from ayder.broker.sharing.assignments import NO_STAMP, Committer
-from tests.http.handlers.consume.members import Member, committed, create, keep_beating, one_member
-from tests.http.handlers.consume.test_members import LEASE_S, one_member_in_a_cluster
+from tests.http.handlers.consume.members import (
+    LEASE_S,
+    Member,
+    committed,
+    create,
+    keep_beating,
+    one_member,
+    one_member_in_a_cluster,
+)
 from tests.support.in_process import running
 from tests.support.three_nodes import hand_over
 

@@ -3,8 +3,7 @@
 import pytest
 import trio
 
-from tests.http.handlers.consume.members import Member, create, keep_beating
-from tests.http.handlers.consume.test_members import LEASE_S, SLOW_TIMERS
+from tests.http.handlers.consume.members import LEASE_S, SLOW_TIMERS, Member, create, keep_beating
 from tests.support.in_process import running
 from tests.support.three_nodes import hand_over, three_nodes
 

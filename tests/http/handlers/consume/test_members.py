@@ -1,20 +1,25 @@
 """The protocol for sharing partitions, request by request. ``tests/client/sharing`` has the simulation of whole consumers."""
 
-from contextlib import asynccontextmanager
 from unittest.mock import ANY
 
 import pytest
 import trio
 
-from ayder.broker.sharing.members import LEASE_MS
 from ayder.http.execution.awaiting import response_of
-from tests.http.handlers.consume.members import Member, committed, create, keep_beating, one_member, split
+from tests.http.handlers.consume.members import (
+    LEASE_S,
+    SLOW_TIMERS,
+    Member,
+    committed,
+    create,
+    keep_beating,
+    one_member,
+    one_member_in_a_cluster,
+    split,
+)
 from tests.support.in_process import running, scoped_tokens
 from tests.support.three_nodes import hand_over, three_nodes
 from tests.support.waiting import settled
-
-LEASE_S = LEASE_MS / 1000
-SLOW_TIMERS = {"raft__tick_ms": 250, "raft__heartbeat_interval_ms": 500, "raft__election_timeout_ms": 2500}
 
 
 # -- moving partitions ------------------------------------------------------------------------------------------------
@@ -373,15 +378,6 @@ async def test_an_invalid_heartbeat_adds_no_member(fields, parameter):
 
 
 # -- new leaders ------------------------------------------------------------------------------------------------------
-@asynccontextmanager
-async def one_member_in_a_cluster():
-    async with three_nodes(**SLOW_TIMERS) as cluster:
-        await create(cluster.leader, "t")
-        ann = Member(cluster.leader, "ann")
-        await ann.settle()
-        yield cluster, ann
-
-
 @pytest.mark.slow
 async def test_a_new_leader_lets_an_owner_keep_its_assignment_and_commit_after_two_heartbeats():
     async with one_member_in_a_cluster() as (cluster, ann):
