@@ -14,6 +14,7 @@ from ayder.schemas.avro.codec import AvroCodec
 from ayder.schemas.errors import Undecodable
 from ayder.schemas.topics import conversion
 from ayder.schemas.topics.conversion import DECODED_ROW, ValueConverter
+from ayder.schemas.versions.subjects import SchemaContent
 from tests.schemas.evolving_topic import COPY, exported
 from tests.schemas.official_avro import Tagged, write
 from tests.schemas.orders import put as register
@@ -174,3 +175,11 @@ async def test_a_continuous_query_stops_at_text_that_is_not_a_number():
         await create_output(client)
         await produce(client, "t", {"price": "12,50"})
         assert (await put(client, "q", COPY, query="?dry_run=1", ok=422))["path"] == "$.price"
+
+
+@pytest.mark.parametrize("given", [conversion.REQUEST_BODY, conversion.JSON_ROW])
+def test_a_plain_topic_gets_a_valid_value_byte_for_byte(given):
+    content = SchemaContent("avro", record(("price", MONEY), ("rate", "double")), None)
+    converter = ValueConverter(TopicSchema("s", encoding="plain-json"), SimpleNamespace(id=1, content=content), given)
+    value = b'{"price": 12.50, "rate": 1.5e-21}'
+    assert converter.convert(value) == value

@@ -30,6 +30,7 @@ CHANGED = {
     "/hooks/|/schemas|/ha/|/admin/|shared|retrying|events": "batch_id index as_of_index applied_index commit_index kv_index"
     " last_synced_batch_id",
     "/broker/erase": "id",
+    "/broker/topics": "encoding",
     "/members/": "sequence member assignment",
     "/admin/checkup": "kv",
 }
