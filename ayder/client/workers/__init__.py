@@ -10,6 +10,6 @@ share threads (``client/backends/slot_threads.py``): at most ``concurrency`` thr
 partition order, each slot keeps its thread.
 
 ``stop_signals.py`` decides what each stop signal means. ``lost_receives.py`` keeps a draining worker from ending before the jobs
-of a lost response have come again. ``waiting_jobs.py`` holds the jobs whose output is not stored yet, and ``child_output.py``
-follows that output in a child process.
+of a lost response have come again. ``spare_jobs.py`` lets a slot take several quick jobs at once. ``waiting_jobs.py`` reports
+the jobs that have left their slots, once their output is stored, and ``child_output.py`` follows that output in a child process.
 """

@@ -1,4 +1,4 @@
-"""The buffer in which a ``Worker`` batches the acknowledgements of its finished jobs.
+"""The buffer that batches the acknowledgements of finished jobs, for a ``Worker`` and for ``waiting_jobs.py``.
 
 An acknowledgement also waits here for its job's output (``requests/buffered_sends.py``), so that the records of several jobs
 share a request too. If that output fails, the job is nacked in its turn.
@@ -28,6 +28,7 @@ logger = logging.getLogger("ayder.client")
 
 class FinishedJob(Lease, Protocol):
     lost: bool
+    is_settled: bool
     expected_rejections: frozenset[str]
 
     @property
@@ -39,7 +40,7 @@ class FinishedJob(Lease, Protocol):
 
 
 class AckBuffer:
-    """The finished jobs of a ``Worker`` that have not been acknowledged yet. Threads may share it.
+    """The finished jobs that have not been acknowledged yet. Threads may share it.
 
     A job stays in the buffer from ``add`` until a request with its receipt has succeeded or failed. If the request is cancelled,
     the job remains and its receipt is sent again. Only one such request is in flight at a time, so the acknowledgements arrive
@@ -109,7 +110,7 @@ class AckBuffer:
         with self._lock:
             if self._is_sending or not self._jobs:
                 return []
-            jobs = self._jobs[:MAX_RECEIPTS]
+            jobs = self._next_jobs()
             self._is_sending = True
 
         def note_unknown_outcome() -> None:
@@ -129,22 +130,16 @@ class AckBuffer:
             self._end_sending()
             return []
         try:
-            body = as_bytes({field: [job.receipt for job in jobs]})
-            timeout = min(limit_s, self._lease)
-            request = Call("POST", f"{self._path}/{endpoint}", _ack_result, parameters, body, timeout=timeout, is_urgent=True)
-            request.on_unknown = note_unknown_outcome
-            request.first_silence_s = timeout / 2
-            request.restarts_timeout = True
-            request.final_codes = (RATE_LIMITED,) if endpoint == "receive" else ()
             try:
-                response, rejections = yield from self._policy.execute(request)
+                response = yield from self._post(
+                    jobs, endpoint, field, parameters, min(limit_s, self._lease), note_unknown_outcome
+                )
                 messages = response.get("messages", [])
                 if on_response is not None:
                     on_response(response)
-                self._report_rejections(jobs, rejections)
             except AyderError as error:
                 if "refused" in error.details:
-                    self._report_rejections(jobs, error.details["refused"])
+                    self._note_outcomes(jobs, error.details["refused"])
                 elif endpoint == "receive" and (isinstance(error, Refused) or error.code == RATE_LIMITED):
                     return []  # the node may have rejected only the receive, so keep the jobs for a later request
                 else:
@@ -158,6 +153,30 @@ class AckBuffer:
         finally:
             self._end_sending()
         return messages
+
+    def _next_jobs(self) -> list[FinishedJob]:
+        """Return the oldest jobs, as many as fit in one request."""
+        return self._jobs[:MAX_RECEIPTS]
+
+    def _post(
+        self,
+        jobs: Sequence[FinishedJob],
+        endpoint: str,
+        field: str,
+        parameters: Mapping[str, object],
+        timeout: float,
+        on_unknown: OnUnknown,
+    ) -> Plan[Mapping[str, Any]]:
+        """Send the request that acknowledges ``jobs``, mark them as settled, and return the response."""
+        body = as_bytes({field: [job.receipt for job in jobs]})
+        request = Call("POST", f"{self._path}/{endpoint}", _ack_result, parameters, body, timeout=timeout, is_urgent=True)
+        request.on_unknown = on_unknown
+        request.first_silence_s = timeout / 2
+        request.restarts_timeout = True
+        request.final_codes = (RATE_LIMITED,) if endpoint == "receive" else ()
+        response, rejections = yield from self._policy.execute(request)
+        self._note_outcomes(jobs, rejections)
+        return response
 
     def _end_sending(self) -> None:
         self._is_sending = False
@@ -190,8 +209,10 @@ class AckBuffer:
             self.is_timer_set = True
             self._timer.set()
 
-    def _report_rejections(self, jobs: Sequence[FinishedJob], rejections: Messages) -> None:
-        """Report the jobs whose receipts the node rejected, except those that an earlier attempt had already acknowledged."""
+    def _note_outcomes(self, jobs: Sequence[FinishedJob], rejections: Messages) -> None:
+        """Settle the jobs, and report those whose receipts were rejected, unless an earlier attempt had acknowledged them."""
+        for job in jobs:
+            job.is_settled = True
         if not rejections:
             return
         expected = {(job.receipt, reason) for job in jobs for reason in job.expected_rejections}

@@ -1,9 +1,10 @@
-"""The jobs of ``Queue.run`` whose handlers have returned, but whose output is still in a producer's buffer.
+"""The jobs of ``Queue.run`` whose handlers have returned, and which have left their slots before their acknowledgement.
 
-Such a job *waits* here, still leased, while its slot goes on, so that the records of several jobs share a request. One background
-plan, which runs while there are any, renews their leases and reports each job once its output is stored or has failed.
+Such a job *waits* here, still leased, while its slot goes on. One background plan, which runs while there are any, renews their
+leases. It acknowledges the jobs whose output is stored in one request (``acks.py``), and fails those whose output is lost.
 
-A job waits in its slot instead, as if its handler were still running, in these cases:
+The finished jobs of a batch with spare jobs (``spare_jobs.py``) always come here. Any other job comes only while its output is
+in a producer's buffer, so that the records of several jobs share a request. It waits in its slot instead in these cases:
 
 * It has fewer than ``SPARE_ATTEMPTS`` left, or the queue's settings are unknown. A kill costs every leased job an attempt.
 * Its queue is ordered by partition, where later jobs must not run before its outcome is known.
@@ -14,7 +15,7 @@ from __future__ import annotations
 
 import logging
 import math
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from contextlib import suppress
 from dataclasses import dataclass
 from typing import Generic
@@ -27,7 +28,7 @@ from ayder.client.workers.acks import AckBuffer
 from ayder.client.workers.background_plan import BackgroundPlan, StartPlan
 from ayder.client.workers.job_batch import RELEASE_S
 from ayder.client.workers.job_source import J
-from ayder.client.workers.lease_requests import renew_if_due, send_receipts
+from ayder.client.workers.lease_requests import before_pauses, renew_if_due, send_receipts
 from ayder.client.workers.receiver import Receiver
 
 MAX_WAITING_JOBS = 1000
@@ -49,13 +50,15 @@ class _Waiting:
 class WaitingJobs(Generic[J]):
     """Threads share this object.
 
-    ``report`` sends a job's outcome. ``on_error`` gets an exception of the background plan, and ``ended`` is set after that plan.
+    ``new_acks`` returns the buffer for a shared acknowledgement, and ``report`` ends a job, sending its outcome if that is still
+    needed. ``on_error`` gets an exception of the background plan, and ``ended`` is set after that plan.
     """
 
     def __init__(
         self,
         session: Session,
         receiver: Receiver[J],
+        new_acks: Callable[[], AckBuffer],
         report: Callable[[J, Exception | None], Plan[None]],
         is_grace_over: Callable[[], bool],
         on_error: Callable[[BaseException], None],
@@ -68,20 +71,23 @@ class WaitingJobs(Generic[J]):
         self._session = session
         self._now = session.policy.now
         self._receiver = receiver
+        self._new_acks = new_acks
         self._report = report
         self._is_grace_over = is_grace_over
         self._on_error = on_error
         self._ended = ended
         self._lock = session.backend.lock()
         self._jobs: dict[J, _Waiting] = {}
-        self._acks = AckBuffer(session, receiver.topic, receiver.path, session.backend.event())
-        self._acks.is_open = True
         self._max_attempts = 0.0
         self._settings_expire_at = -math.inf
 
+    @property
+    def is_full(self) -> bool:
+        return len(self._jobs) >= MAX_WAITING_JOBS
+
     def offer(self, job: J, output: Output) -> Plan[bool]:
         """Take over a job from its slot if it may wait here, and return whether it does."""
-        if job.partitions is not None or self.start is None:
+        if job.partitions is not None:
             return False
         if self._now() >= self._settings_expire_at:
             yield from self._ask_for_max_attempts(job)
@@ -89,12 +95,30 @@ class WaitingJobs(Generic[J]):
             return False
 
         with self._lock:
-            if len(self._jobs) >= MAX_WAITING_JOBS or not self._ensure_running(self.start):
+            if self.is_full or not self._ensure_running():
                 return False
-            job.leave_slot(self._acks)
+            job.leave_slot()
             self._jobs[job] = _Waiting(output, self._now() + MAX_LINGER_S)
             self._receiver.has_waiting_jobs = True
         return True
+
+    def take_over(self, held: Mapping[J, Output], *, in_background: bool = True) -> Plan[None]:
+        """Flush the output of a slot's held jobs, and report them. The caller does so if no background plan can."""
+        for output in held.values():
+            if output.is_pending:
+                output.hurry()
+        jobs = {job: _Waiting(output, math.inf) for job, output in held.items()}
+        with self._lock:
+            if in_background and self._ensure_running():
+                self._jobs.update(jobs)
+                self._receiver.has_waiting_jobs = True
+                return
+        yield from self._run(jobs)
+
+    def interrupted(self, _error: BaseException) -> Plan[None]:
+        """Continue the background plan after a cancellation, as when asyncio shuts down."""
+        if self.background is not None and not self.background.is_abandoned:
+            yield from self._run(self._jobs)
 
     def _ask_for_max_attempts(self, job: J) -> Plan[None]:
         self._settings_expire_at = self._now() + SETTINGS_MAX_AGE_S
@@ -102,12 +126,15 @@ class WaitingJobs(Generic[J]):
             settings = yield from self._receiver.settings(min(1.0, job.renewal.timeout / 4))
             self._max_attempts = settings["max_attempts"] or math.inf
 
-    def _ensure_running(self, start: StartPlan) -> bool:
+    def _ensure_running(self) -> bool:
+        if self.start is None:
+            return False
         if self.background is None:
-            background = BackgroundPlan("ayder waiting jobs", self._run(), self._abandon_jobs, self._ended)
+            background = BackgroundPlan("ayder waiting jobs", self._run(self._jobs), self._abandon_jobs, self._ended)
             try:
-                start(background)
-            except RuntimeError:  # the system's limit on threads is reached
+                self.start(background)
+            except RuntimeError as error:  # the system's limit on threads is reached
+                self._receiver.thread_shortage.note_refusal(error)
                 return False
             self.background = background
         return True
@@ -123,25 +150,26 @@ class WaitingJobs(Generic[J]):
         self.background = None
         self._receiver.note_no_waiting_jobs()
 
-    def _run(self) -> Plan[None]:
+    def _run(self, jobs: dict[J, _Waiting]) -> Plan[None]:
+        """Report ``jobs`` and remove them, until there are none."""
         pauses = growing_pauses()
-        while jobs := self._jobs_or_end():
-            finished = [job for job, waiting in jobs.items() if not waiting.output.is_pending]
+        while current := self._copy_or_end(jobs):
+            finished = [job for job, waiting in current.items() if not waiting.output.is_pending]
             if finished:
-                yield from self._report_all(finished)
+                yield from self._report_all(jobs, finished)
                 pauses = growing_pauses()
             elif self._is_grace_over():
-                yield from self._release(list(jobs))
+                yield from self._release(jobs, list(current))
             else:
-                self._hurry_overdue(jobs)
-                yield from self._renew()
+                self._hurry_overdue(current)
+                yield from self._renew(jobs)
                 yield next(pauses)
 
-    def _jobs_or_end(self) -> dict[J, _Waiting]:
+    def _copy_or_end(self, jobs: dict[J, _Waiting]) -> dict[J, _Waiting]:
         with self._lock:
-            if not self._jobs:
+            if not jobs and jobs is self._jobs:
                 self._note_end()
-            return self._jobs.copy()
+            return jobs.copy()
 
     def _hurry_overdue(self, jobs: dict[J, _Waiting]) -> None:
         now = self._now()
@@ -150,28 +178,38 @@ class WaitingJobs(Generic[J]):
                 waiting.hurry_at = math.inf
                 waiting.output.hurry()
 
-    def _renew(self) -> Plan[None]:
-        return renew_if_due(self._session.policy, self._receiver.path, list(self._jobs.copy()))
+    def _renew(self, jobs: dict[J, _Waiting]) -> Plan[None]:
+        return renew_if_due(self._session.policy, self._receiver.path, [job for job in jobs.copy() if not job.is_settled])
 
-    def _report_all(self, jobs: list[J]) -> Plan[None]:
-        """Report jobs. Their plain acknowledgements share a request."""
-        yield from self._renew()
-        for job in jobs:
-            if job.renewal.due_in == 0:  # the earlier reports were slow
-                yield from self._renew()
-            yield from self._report(job, self._jobs[job].output.failure)
-            del self._jobs[job]
-        yield from self._acks.flush()
+    def _report_all(self, jobs: dict[J, _Waiting], finished: list[J]) -> Plan[None]:
+        """Report the ``finished`` ones of ``jobs``. After the shared acknowledgement, most have nothing more to send."""
+        yield from self._renew(jobs)
+        acks = self._new_acks()
+        acks.is_open = True
+        for job in finished:
+            if job.can_share_ack and jobs[job].output.failure is None:
+                acks.add(job, job.renewal.duration)
+        yield from acks.flush()
 
-    def _release(self, jobs: list[J]) -> Plan[None]:
-        logger.warning("%d job(s) are released, because the worker is stopping and their output is not stored yet", len(jobs))
-        receipts = [job.receipt for job in jobs]
+        for job in finished:
+            failure = jobs[job].output.failure
+            if job.is_settled:
+                yield from self._report(job, failure)
+            else:
+                if job.renewal.due_in == 0:  # the earlier reports were slow
+                    yield from self._renew(jobs)
+                yield from before_pauses(self._report(job, failure), lambda _seconds: self._renew(jobs))
+            del jobs[job]
+
+    def _release(self, jobs: dict[J, _Waiting], pending: list[J]) -> Plan[None]:
+        logger.warning("%d job(s) are released, because the worker is stopping and their output is not stored yet", len(pending))
+        receipts = [job.receipt for job in pending]
         try:
             yield from send_receipts(self._session.policy, self._receiver.path, None, "release", receipts, {}, RELEASE_S)
         except AyderError as error:
-            logger.warning("cannot release %d job(s), so their leases will expire: %s", len(jobs), error)
-        for job in jobs:
+            logger.warning("cannot release %d job(s), so their leases will expire: %s", len(pending), error)
+        for job in pending:
             job.release()
             job.is_settled = True  # so that ``end`` sends nothing
             yield from job.end(None)
-            del self._jobs[job]
+            del jobs[job]

@@ -51,7 +51,7 @@ class ReceiveOptions:
     prefetch: bool = False
     """Whether the worker buffers the records and processes them one by one. See ``limits.prefetchable``."""
     spare: int = 0
-    """The number of records beyond ``limit`` that the worker could finish soon. See ``restrictions/spare_jobs.py``."""
+    """The number of records beyond ``limit`` that the worker could finish soon. See ``selection/spare_jobs.py``."""
     expires_ms: int = 0
     """The age at which the worker would discard a record instead of processing it, or 0 if it never does."""
     one_per_partition: bool = False

@@ -54,9 +54,9 @@ from ayder.broker.queues.leasing.leased_batch import (
     uniform_prefix,
 )
 from ayder.broker.queues.restrictions.limits import Capacity, prefetchable
-from ayder.broker.queues.restrictions.spare_jobs import may_expire_soon
 from ayder.broker.queues.selection.delay_searches import AbsoluteDelays
 from ayder.broker.queues.selection.page_source import CacheMiss, PageSource
+from ayder.broker.queues.selection.spare_jobs import may_expire_soon
 from ayder.broker.reading.record_reader import Page
 from ayder.broker.state.in_flight import InFlightRecords
 from ayder.broker.state.machine import StateMachine
