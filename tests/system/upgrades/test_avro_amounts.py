@@ -56,3 +56,17 @@ def test_no_write_is_refused_and_no_amount_changes(tmp_path):
             assert amounts(client, topic) == [Decimal("0.49")] * 4, topic
         with pytest.raises(Invalid, match="avro-json"):
             client.topic("prefixed").send({"amount": "1"})
+
+
+def test_a_node_can_be_rolled_back_after_choosing_avro_json(tmp_path):
+    (tmp_path / "release").mkdir()
+    old_command = [sys.executable, "-c", old_code(released_source("0.14.0", tmp_path / "release"))]
+    settings = {"raft__node_id": "n1", "cluster__raise_feature_level": "manual"}
+    with Server(tmp_path, **settings) as server, Client(server.start(), token="dev") as client:
+        client.api("PUT", "/schemas/charge", {"type": "avro", "schema": SCHEMA})
+        client.topic("charges").create(1, schema={"name": "charge", "encoding": "avro-json"})
+        client.topic("charges").send({"amount": "1"})
+
+    with Server(tmp_path, **settings) as server, Client(server.start(command=old_command), token="dev") as client:
+        client.topic("charges").send({"amount": "1"})
+        assert amounts(client, "charges") == [Decimal("0.49")] * 2
