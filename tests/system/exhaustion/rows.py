@@ -163,7 +163,7 @@ class Queues(Counted):
     placeholder = "GROUP"
 
     def write(self, client, number):
-        api(client, "PUT", f"/broker/queue/witness/item-{number}", {})
+        api(client, "PUT", f"/broker/queue/witness/item-{number}", {"backoff_ms": [1000]})
 
 
 class Schedules(Counted):
