@@ -109,6 +109,15 @@ async def test_a_shared_group_lists_only_the_teams_own_members(tmp_path):
         ]
 
 
+async def test_naming_the_other_teams_member_changes_nothing(tmp_path):
+    async with shared_node(tmp_path) as (operator, red):
+        commit = filled(two_teams.COMMIT, "blue") | {"member": "blue-m@1.1.1"}
+        await red.post("/broker/commit", commit, ok=403)
+        assert (await red.post("/broker/commit", commit | {"topic": "red-t"}))["ignored"]
+        group = await operator.get("/broker/groups/blue-readers")
+        assert [topic["topic"] for topic in group["topics"]] == ["blue-t"]
+
+
 async def test_an_assignment_or_a_consumers_name_does_not_reach_the_other_teams_topic(tmp_path):
     async with shared_node(tmp_path) as (operator, red):
         blue = operator.holding("blue")

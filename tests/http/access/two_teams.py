@@ -15,7 +15,6 @@ RECEIPTS = {"receipts": ["0" * 31 + "1"]}
 JOBS = {"jobs": [{"partition": 0, "offset": 0}]}
 SCHEMA = {"type": "avro", "schema": {"type": "record", "name": "R", "fields": [{"name": "TEAM", "type": "int"}]}}
 COMMIT = {"topic": "TEAM-t", "group": "TEAM-readers", "partition": 0, "offset": 0}
-AS_MEMBER = COMMIT | {"topic": "red-t", "member": "TEAM-m@1.1.1"}
 WINDOWED = {"source": {"topic": "red-t"}, "window": {"size_ms": 1}}
 STREAM = {"source": {"topic": "TEAM-t"}, "into": {"topic": "TEAM-out"}}
 SCHEDULE = {"topic": "TEAM-t", "value": "TEAM", "cron": "@yearly"}
@@ -120,7 +119,7 @@ REQUESTS = {
         {"keys": ["x"], "topics": ["red-t", "TEAM-t"]},
         {"stored": [{"namespace": "red-n", "key": "x"}, {"namespace": "TEAM-n", "key": "x"}]},
     ],
-    "POST /broker/commit": [COMMIT, AS_MEMBER],
+    "POST /broker/commit": [COMMIT],
     f"PUT {MEMBER}": [
         {"topics": "TEAM-t"},
         ("/broker/groups/red-g/members/red-new", {"topics": "red-out,TEAM-t"}),
@@ -136,7 +135,6 @@ REQUESTS = {
         transaction("put", namespace="TEAM-n", key="x", value="v"),
         transaction("delete", namespace="TEAM-n", key="x"),
         transaction("commit", **COMMIT),
-        transaction("commit", **AS_MEMBER),
         transaction("commit", **COMMIT | {"group": "TEAM-g"}, dead_letter={"attempts": 1, "reason": "r"}),
         transaction("ack", topic="TEAM-t", group="TEAM-g", **RECEIPTS),
         transaction("nack", topic="TEAM-t", group="TEAM-g", **RECEIPTS),

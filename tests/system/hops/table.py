@@ -131,7 +131,7 @@ def in_python_batch(scene):
     return scene.read(scene.topic)
 
 
-@hop(warns="deletion", lacks="valued trace")
+@hop(lacks="valued trace")
 def in_python_send_none(scene):
     for change in scene.changes:
         if change != VALUED_TOMBSTONE:
@@ -139,7 +139,7 @@ def in_python_send_none(scene):
     return scene.read(scene.topic)
 
 
-@hop(warns="deletion", lacks="valued")
+@hop(lacks="valued")
 def in_python_producer_with_none(scene):
     with scene.ayder.topic(scene.topic).producer() as producer:
         for change in scene.changes:
@@ -154,7 +154,7 @@ def in_javascript(scene):
     return scene.read(scene.topic)
 
 
-@hop(warns="deletion", lacks="valued trace")
+@hop(lacks="valued trace")
 def in_javascript_with_null(scene):
     changes = json.dumps([change for change in scene.changes if change != VALUED_TOMBSTONE])
     scene.javascript(f"for (const [key, value] of {changes}) await ayder.publish('{scene.topic}', value || null, {{key}})")

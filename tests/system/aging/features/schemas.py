@@ -148,6 +148,8 @@ class Schemas(Feature):
         notes = await self.api("POST", "/broker/query", {"query": "notes limit 100"})
         assert (notes["rows"], notes["stats"]["undecodable"]) == (self.notes[:100], 0)
         value = (await self.api("POST", f"{PATH}/encode", {"id": 7}))["value_b64"]
+        batch = {"values_b64": [base64.b64encode(b'{"id":7}').decode()]}
+        assert (await self.api("POST", f"{PATH}/encode-batch", batch))["values_b64"] == [value]
         (decoded,) = (await self.api("POST", f"{PATH}/decode", {"values_b64": [value]}))["values"]
         assert json.loads(decoded["json"])["id"] == 7
         assert "id" in (await self.api("GET", f"{PATH}/value-type"))["type"]["struct"]
