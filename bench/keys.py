@@ -272,7 +272,7 @@ def _pack(node: Node, patience_s: float = PATIENCE_S) -> None:
 
 
 def reads(root: Path, scaled: Callable[[int], int]) -> list[Row]:
-    singles = [Topic(max(scaled(size), 4 * PROBES + size // 1000), 4, 1, 2) for size in (2000, 20_000)]
+    singles = [Topic(max(scaled(size), 4 * PROBES), 4, 1, 2) for size in (2000, 20_000)]
     batches = [Topic(scaled(size), 20, 2000, 8) for size in (100_000, 1_000_000)]
     with ExitStack() as stack:
         directory = stack.enter_context(fresh_directory(root))

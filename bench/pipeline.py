@@ -22,6 +22,7 @@ BASELINE = "0.13.0"
 """The last release in which each waiting receive had a task, and readers were not paced."""
 _BASELINE_COMMIT = "96734e8a"
 _HANG_UP_S = 0.4
+_FILL_S = 0.5
 
 
 class Case(NamedTuple):
@@ -50,11 +51,31 @@ Load = Callable[[Case, float], Result]
 """Measures a case for some seconds."""
 
 
+def build(root: Path) -> Path:
+    """Compile the load generator, and return its path."""
+    program = root / "pipeline"
+    subprocess.run(["cc", "-O2", Path(__file__).with_suffix(".c"), "-o", program], check=True)
+    return program
+
+
+def _figures(program: Path, *arguments: object) -> dict[str, float]:
+    output = subprocess.run([program, *map(str, arguments)], input="\n", stdout=subprocess.PIPE, text=True, check=True).stdout
+    return json.loads(output.splitlines()[-1])
+
+
+def fill(program: Path, port: int, mode: str, prefix: str, records: int) -> int:
+    """Send at least ``records`` to the first topic with this prefix, one in each request, and return their number."""
+    groups = rate = 0
+    topics = 1
+    sent = 0
+    while sent < records:
+        sent += int(_figures(program, port, mode, groups, live_consumers.PRODUCERS, _FILL_S, rate, topics, prefix)["n"])
+    return sent
+
+
 def _run(program: Path, port: int, mode: str, prefix: str, rate: int, seconds: float) -> Result:
     groups = 1
-    arguments = (port, mode, groups, live_consumers.PRODUCERS, seconds, rate, produce.TOPICS, prefix)
-    output = subprocess.run([program, *map(str, arguments)], input="\n", stdout=subprocess.PIPE, text=True, check=True).stdout
-    figures = json.loads(output.splitlines()[-1])
+    figures = _figures(program, port, mode, groups, live_consumers.PRODUCERS, seconds, rate, produce.TOPICS, prefix)
     return Result(figures["rate"], figures["delivery50"])
 
 
@@ -80,8 +101,7 @@ def _nats_load(program: Path, servers: nats.Servers, case: Case, seconds: float)
 @contextmanager
 def systems(root: Path) -> Iterator[dict[str, Load]]:
     """Start clusters of this tree, of ``BASELINE`` and of NATS, and yield a load for each."""
-    program = root / "pipeline"
-    subprocess.run(["cc", "-O2", Path(__file__).with_suffix(".c"), "-o", program], check=True)
+    program = build(root)
     with ExitStack() as stack:
         ours = stack.enter_context(cluster(root))
         with running(stack.enter_context(checkout(root, _BASELINE_COMMIT))):

@@ -18,6 +18,7 @@ from ayder.client import Client
 from bench import (
     baselines,
     chart,
+    cli_costs,
     client,
     closed_loop,
     cpu_ratios,
@@ -34,8 +35,10 @@ from bench import (
     modes,
     pipeline,
     produce,
+    provenance,
     queries,
     raw_http,
+    real_clients,
     replicated_kv,
     restart,
     saturation,
@@ -61,9 +64,10 @@ class Scale(NamedTuple):
 
     root: Path
     is_trial: bool
+    max_rounds: int | None = None
 
     def rounds(self, usual: int) -> int:
-        return 1 if self.is_trial else usual
+        return 1 if self.is_trial else min(usual, self.max_rounds or usual)
 
     def records(self, usual: int) -> int:
         return usual // 20 if self.is_trial else usual
@@ -130,12 +134,62 @@ def consumers(scale: Scale) -> Section:
         table(("System", "Commits", "Records/s", "Delivery: p50", "p99"), [(*key, *cells) for key, cells in deliveries.items()]),
     )
 
-    headlines = {}
+    headlines = {"consumed_nats": provenance.nats_version()}
     synced = (three_nodes.NATS_SYNCED, live_consumers.NATS_ACKS)
     default = (three_nodes.NATS_DEFAULT, live_consumers.NATS_ACKS)
     for suffix, key in {"": ours, "_synced": synced, "_default": default}.items():
         headlines[f"consumed{suffix}"] = f"{figure(highest[key][0])}/s"
     return Section("\n\n".join(tables), headlines)
+
+
+def clients(scale: Scale) -> Section:
+    with real_clients.systems(scale.root, scale.records(200_000)) as (ours, baseline, peer):
+        backlogs = client_rates(scale, ours, baseline, peer)
+        times = client_times(scale, ours, baseline)
+    return Section(f"{backlogs.text}\n\n{times}", backlogs.headlines)
+
+
+def client_rates(scale: Scale, ours: real_clients.Release, baseline: real_clients.Release, peer: real_clients.Nats) -> Section:
+    seconds = scale.seconds(1)
+    loads = {}
+    for case in real_clients.CASES:
+        loads |= {(case.label, release): partial(release.drain, case.program, seconds) for release in (baseline, ours)}
+        if case.peer:  # its turn is next to those that it is compared with
+            loads.setdefault(case.peer, partial(peer.drain, real_clients.PEERS[case.peer], seconds))
+    rates = {key: rate for key, (rate,) in in_turns(scale.rounds(5), loads).items()}
+    with_results = "Tasks with results, in four threads"
+    rates |= drain_in_turns(scale, {(with_results, release): release.task_worker() for release in (baseline, ours)}, rounds=5)
+
+    rows = []
+    for label, other in [*((case.label, case.peer) for case in real_clients.CASES), (with_results, "")]:
+        rate = rates[label, ours]
+        beside = (other, figure(rates[other]), f"{rate / rates[other]:.2f}") if other else ("", "", "")
+        rows.append((label, figure(rate), figure(rate / rates[label, baseline]), *beside))
+    headlines = {
+        "python_worker": rates[real_clients.RUN.label, ours],
+        "nats_py": rates[real_clients.NATS_PY],
+        "javascript_worker": rates[real_clients.WORK.label, ours],
+        "nats_js": rates[real_clients.NATS_JS],
+    }
+    head = ("Client", "Jobs/s", f"÷ {real_clients.BASELINE}", "NATS's client", "Its jobs/s", "÷ NATS")
+    return Section(table(head, rows), {name: f"{figure(rate)}/s" for name, rate in headlines.items()})
+
+
+def client_times(scale: Scale, ours: real_clients.Release, baseline: real_clients.Release) -> str:
+    loads = {release: partial(release.delivery_ms, DELIVERY_RATE, scale.seconds(2)) for release in (ours, baseline)}
+    (ours_ms,), (baseline_ms,) = in_turns(scale.rounds(5), loads).values()
+    rows = [(f"Median delivery to `run` at {DELIVERY_RATE:,}/s", ms(ours_ms), f"{ours_ms / baseline_ms:.2f}")]
+
+    records = 30_000  # with fewer, even in a trial, the noise of a command's start could exceed their cost
+    for release in (ours, baseline):
+        cli_costs.prepare(release, records)
+    for case in cli_costs.CASES:
+        # The baseline sends a request for each value that it encodes.
+        counts = {ours: records, baseline: records // 40 if case is cli_costs.ENCODE else records}
+        loads = {release: partial(cli_costs.cost_us, release, case, count) for release, count in counts.items()}
+        (ours_us,), (baseline_us,) = in_turns(scale.rounds(3), loads).values()
+        rows.append((f"CPU for a record: {case.label}", us(ours_us), f"{ours_us / baseline_us:.2f}"))
+    return table(("Measurement", "Time", f"÷ {real_clients.BASELINE}"), rows)
 
 
 def workers_and_readers(scale: Scale) -> Section:
@@ -225,7 +279,7 @@ def plain(scale: Scale) -> Section:
     return Section(table(BESIDE_NATS, rows))
 
 
-def drain_in_turns(scale: Scale, workers: Mapping[str, AbstractContextManager[jobs.Worker]], rounds: int) -> dict[str, float]:
+def drain_in_turns(scale: Scale, workers: Mapping[object, AbstractContextManager[jobs.Worker]], rounds: int) -> dict:
     """Start the workers, and return the median of each one's jobs a second."""
     with ExitStack() as stack:
         started = {name: stack.enter_context(worker) for name, worker in workers.items()}
@@ -234,7 +288,7 @@ def drain_in_turns(scale: Scale, workers: Mapping[str, AbstractContextManager[jo
 
 
 def job_rates(scale: Scale) -> Section:
-    rows, headlines = [], {}
+    rows = []
     with Node(scale.root) as node, baselines.redis(scale.root) as redis:
         for concurrency in (64, 8, 1):
             options = jobs.Options(concurrency)
@@ -248,9 +302,7 @@ def job_rates(scale: Scale) -> Section:
                 workers["`Queue.run` of `AsyncClient`"] = jobs.queue_run(node, jobs.Options(concurrency, "async"))
             rates = drain_in_turns(scale, workers, rounds=5)
             rows += [(concurrency, name, figure(rate), f"{rate / rates['BullMQ']:.2f}") for name, rate in rates.items()]
-            names = {"jobs": "`Queue.run`", "bullmq": "BullMQ"}
-            headlines |= {f"{key}_{concurrency}": f"{figure(rates[name])}/s" for key, name in names.items()}
-    return Section(table(("Concurrency", "Worker", "Jobs/s", "÷ BullMQ"), rows), headlines)
+    return Section(table(("Concurrency", "Worker", "Jobs/s", "÷ BullMQ"), rows))
 
 
 def tasks(scale: Scale) -> Section:
@@ -620,7 +672,7 @@ def delivery(scale: Scale) -> Section:
         trials = {("ayder", name): trial for name, trial in consumers.items()}
         trials |= {("JetStream", name): trial for name, trial in nats.items()}
         samples: dict[tuple[str, str], list[float]] = {key: [] for key in trials}
-        for _ in range(scale.rounds(40)):
+        for _ in range(scale.records(40)):
             for key, trial in trials.items():
                 trial(next(values))  # the first record after a pause is not counted
                 samples[key] += [1000 * trial(next(values)) for _ in range(10)]
@@ -776,21 +828,21 @@ def lookups(scale: Scale) -> Section:
 
 
 def shared_groups(scale: Scale) -> Section:
-    tables = (shared_rates, shared_costs, shared_pauses, shared_steps)
+    tables = (shared_costs, shared_pauses, shared_steps)
     return Section("\n\n".join(measure(scale) for measure in tables))
 
 
-def shared_rates(scale: Scale) -> str:
+def shared_rates(scale: Scale) -> Section:
     systems = {"ayder": sharing.ayder_rate, "NATS": sharing.nats_rate}
     with ExitStack() as stack:
         loads = {
-            (system, count): start(stack, scale.root, count, scale.records(1200))
+            (system, count): start(stack, scale.root, count, scale.records(600))
             for system, start in systems.items()
             for count in (1, 3)
         }
         found = {case: rate for case, (rate,) in in_turns(scale.rounds(3), loads).items()}
     rows = [(name, figure(found[name, 1]), figure(found[name, 3]), f"{found[name, 3] / found[name, 1]:.2f}") for name in systems]
-    return table(("Handlers that wait 5 ms", "One process, records/s", "Three", "Three ÷ one"), rows)
+    return Section(table(("Handlers that wait 5 ms", "One process, records/s", "Three", "Three ÷ one"), rows))
 
 
 def shared_costs(scale: Scale) -> str:
@@ -875,11 +927,13 @@ def large_operations(scale: Scale) -> Section:
 SECTIONS: dict[str, Callable[[Scale], Section]] = {
     one.__name__: one
     for one in (
+        clients,
         key_reads,
         key_index,
         key_reconnects,
         consumers,
         workers_and_readers,
+        shared_rates,
         shared_groups,
         kv_cluster,
         protocols,

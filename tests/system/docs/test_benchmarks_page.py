@@ -3,6 +3,7 @@
 import graphlib
 import itertools
 import socket
+import sys
 from concurrent.futures import ThreadPoolExecutor
 from types import SimpleNamespace
 
@@ -13,6 +14,7 @@ from ayder.client import AyderError, Client
 from bench import page, produce, three_nodes, timed_node
 from bench.node import REPOSITORY
 from bench.sections import SECTIONS, at_fixed_rate, at_sustained_rates, fixed_rate_headline
+from bench.workers import meter
 
 
 def regions(path):
@@ -50,6 +52,34 @@ def test_the_readme_begins_with_the_fixed_rate_only_if_it_was_sustained():
 
     assert "| **30,000/s, p99 44 ms** |" in first_row(29_900)
     assert "| **not sustained** |" in first_row(20_000)
+
+
+def test_a_section_replaces_only_its_own_rows_of_the_readme():
+    previous = page.readme_table({"failover": "1 s", "batches_3": "2/s", "python_worker": "3/s", "nats_py": "4/s"})
+    expected = page.readme_table({"failover": "1 s", "batches_3": "2/s", "python_worker": "5/s", "nats_py": "6/s"})
+    assert page.readme_table({"python_worker": "5/s", "nats_py": "6/s"}, previous) == expected != previous
+
+
+def test_the_readme_has_the_rows_that_the_benchmarks_write():
+    readme = (REPOSITORY / page.README).read_text()
+    assert page.readme_table({}, readme) in readme
+
+
+@pytest.mark.parametrize(("backlog", "rate"), [(10_000, 64), (40, 32)], ids=["until its time ends", "until the backlog ends"])
+def test_a_client_is_timed_after_its_warm_up(backlog, rate, monkeypatch, capsys):
+    """The first ten jobs take 1/8 s each, the next thirty 1/32 s, and the others 1/64 s."""
+    times = itertools.accumulate(itertools.chain([1 / 8] * 10, [1 / 32] * 30, itertools.repeat(1 / 64)))
+    monkeypatch.setattr(meter, "time", SimpleNamespace(monotonic=times.__next__))
+    monkeypatch.setattr(meter, "os", SimpleNamespace(_exit=sys.exit))
+    client = meter.Meter(6, backlog)
+
+    def run_jobs():
+        for _ in range(backlog):
+            client.count()
+
+    with pytest.raises(SystemExit):
+        run_jobs()
+    assert float(capsys.readouterr().out) == rate
 
 
 def test_a_sustained_rate_is_not_above_the_highest_on_a_machine_whose_speed_drifts():
