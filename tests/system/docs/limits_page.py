@@ -252,7 +252,7 @@ TABLES = {
         count("Levels of nested definitions in an Avro schema, or a registered Protobuf schema", errors.MAX_DEPTH),
         Row("A value that is decoded, encoded or validated with a schema", size(decoding.MAX_VALUE_BYTES)),
         Row("Size above which an Avro or Protobuf payload is *large*", size(errors.LARGE_PAYLOAD_BYTES)),
-        count("Values in a [`/decode` request](http/schemas.md#convert-values)", schema_values._MAX_VALUES),
+        count("Values in a [`/decode` or `/encode-batch` request](http/schemas.md#convert-values)", schema_values._MAX_VALUES),
         Row("Text in its response", size(schema_values._MAX_DECODED_BYTES)),
     ],
     "JSON": [
