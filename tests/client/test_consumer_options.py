@@ -102,6 +102,8 @@ def test_the_javascript_reference_lists_the_options_of_the_table():
     ("python", "javascript"),
     [
         ({"share": None}, "share = true"),
+        ({"commit_interval": 1.0}, "commitIntervalMs = 1000"),
+        ({"page_size": 2000}, "pageSize = PAGE_RECORDS"),
         ({"skip_erased": True}, "skipErased = true"),
         ({"default_from": "earliest"}, 'start = "earliest"'),
     ],

@@ -21,16 +21,18 @@ export interface ConnectOptions {
 export interface Client {
   /**
    * Store a record once, even if it has to be sent again. Anything but a string or bytes is stored as JSON.
-   * Concurrent calls have no order. To keep one, await each call or use `publishBatch`.
+   * Concurrent calls have no order. To keep one, await each call, or use `publishBatch` or a `producer`.
    */
   publish(topic: string, value: unknown, options?: MessageFields & WriteOptions): Promise<Receipt>;
   /** Store records atomically. Returns one receipt for each partition, in order of first appearance. */
   publishBatch(topic: string, messages: readonly Message[], options?: WriteOptions): Promise<Receipt[]>;
+  /** Return a producer, which keeps the order of its records and sends them in batches. It needs no closing. */
+  producer(topic: string, options?: ProducerOptions): Producer;
   /** Iterate over a topic's records without a group, until there are no more. Only each partition is in order. */
   read(topic: string, options?: ReadOptions): AsyncIterable<StoredRecord>;
   /**
    * Call `handle` with each record of the topics, which can be patterns such as `orders.*`, and commit for the group.
-   * Each of a group's consumers gets every record, unless they `share`.
+   * A group's running consumers divide its partitions.
    * Resolves once `signal` is aborted. If `handle` throws, the earlier records are committed and the promise is rejected,
    * unless `deadLetter`, `maxAttempts` or `backoffMs` turns on retries.
    */
@@ -83,6 +85,21 @@ export interface MessageFields {
 
 export interface Message extends MessageFields {
   value: unknown;
+}
+
+export interface ProducerOptions {
+  /** Whether a commit or acknowledgement waits for the records that its handler has sent, and fails with them. Default: true. */
+  holdsCommits?: boolean;
+}
+
+export interface Producer {
+  /**
+   * Add a record to the buffer. Resolves once it is stored, and rejects with `buffer_full` if 100,000 records or 64 MiB are waiting.
+   * A handler need not await this: if the record is not stored, the handler's call fails.
+   */
+  send(value: unknown, fields?: MessageFields): Promise<void>;
+  /** Wait for the records that were sent so far. Throws the error of one of the caller's, unless its `send` was awaited. */
+  flush(): Promise<void>;
 }
 
 export interface Receipt {
@@ -146,10 +163,10 @@ export interface ReadOptions extends CallOptions {
 
 export interface GroupRecord extends StoredRecord {
   /**
-   * With `share`, the `member` for this record's `commit` in a transaction. If the consumer has lost the partition, the
+   * The `member` for this record's `commit` in a transaction. If the consumer has lost the partition, the
    * transaction is rejected. Let the handler throw that error, and `consume` continues from the group's offsets.
    */
-  member?: string;
+  member: string;
   /** With retries, this is aborted after `handlerTimeoutMs`. The call has then failed, and can no longer commit. */
   signal?: AbortSignal;
 }
@@ -178,10 +195,10 @@ export interface ConsumeOptions {
   skipErased?: boolean;
   /**
    * The time between commits, which then do not hold up the next page. After a kill, the records since the last commit are
-   * read again. Default: 0, which commits after each page.
+   * read again. 0 commits after each page. Default: 1,000.
    */
   commitIntervalMs?: number;
-  /** The maximum number of records in one response. Default: 100, or the size of a larger batch, up to 1,000. */
+  /** The maximum number of records in one response. Default: 2,000. */
   pageSize?: number;
   /** A group's running consumers always divide its partitions, and need the same filter. */
   share?: true;
@@ -219,6 +236,11 @@ export interface BatchOptions extends ConsumeOptions {
 export interface WorkOptions {
   /** The maximum number of running jobs. Default: 1. */
   concurrency?: number;
+  /**
+   * Whether a slot whose jobs are short takes as many as it can finish in 20 ms, and acknowledges them together. After a kill,
+   * they are all delivered again. Default: true.
+   */
+  prefetch?: boolean;
   /** The time after which the jobs of a dead worker are redelivered. Default: 30,000. */
   leaseMs?: number;
   /** The time after which a job's signal is aborted and its attempt fails. Default: no limit. */
@@ -280,7 +302,7 @@ export class AyderError extends Error {
   private constructor();
   /** Whether the operation certainly did not happen, or may have. */
   outcome: "not_applied" | "unknown";
-  /** The node's error code, or `aborted`, `unreachable`, `no_response` or `bad_response`. */
+  /** The node's error code, or `aborted`, `unreachable`, `no_response`, `bad_response` or `buffer_full`. */
   code: string;
   /** The HTTP status, or 0 if there was no response. */
   status: number;

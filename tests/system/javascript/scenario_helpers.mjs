@@ -24,6 +24,12 @@ export async function until(condition) {
   while (!(await condition())) await sleep(20);
 }
 
+export async function valuesIn(name) {
+  const values = [];
+  for await (const record of client.read(name)) values.push(record.json());
+  return values;
+}
+
 /** Return the first `count` records that a new consumer gets. */
 export async function take(count, topics, options = {}) {
   const records = [];

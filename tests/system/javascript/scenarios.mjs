@@ -145,14 +145,15 @@ export async function keysHaveVersionsAndExpire() {
 export async function largeIntegersKeepTheirDigits() {
   const big = 2n ** 63n - 1n;
   const urls = [];
-  const message = `{"topic":"t","partition":0,"offset":${big},"value_b64":""}`;
+  const message = `{"topic":"${topic}","partition":0,"offset":${big},"timestamp_ms":1,"value_b64":""}`;
   const body = `{"cas":${big},"value":"","offset":${big},"messages":[${message}],"topic_ids":{},"next_cursor":"c"}`;
-  const faked = await throughProxy((url) => urls.push(url) && { status: 200, body });
+  const faked = await throughProxy((url, pass) => (url.includes("/groups/") ? pass() : urls.push(url) && { status: 200, body }));
   assert.equal((await faked.publish(topic, "v")).offset, big);
   assert.equal((await faked.kv("n").get("k")).cas, big);
   assert.equal(await faked.kv("n").put("k", "v", { cas: big }), big);
   assert.match(urls.at(-1), RegExp(`cas=${big}&`));
-  await faked.consume("t", "g", (record) => stop.abort(record.offset), { signal });
+  await create();
+  await faked.consume(topic, "g", (record) => stop.abort(record.offset), { signal });
   assert.equal(signal.reason, big);
 
   const text = String.raw`[9007199254740991, -9007199254740993,0.10000000000000001,1e21,"\":9007199254740993\\",${big}]`;
@@ -435,13 +436,12 @@ export async function aFailingHandlerIsReportedWithItsRecord() {
 
 export async function batchesSpanPagesAndAreCommittedOnlyAfterTheHandler() {
   await fill(range(7));
-  const inPairs = await throughProxy((url, pass) => pass(url.replace("/records?", "/records?limit=2&")));
   const calls = [];
   async function handle(records) {
     calls.push(`${records.splice(0).map((record) => record.text())} of ${await unread()}`); // the array is the handler's own
     if (calls.length === 2) stop.abort();
   }
-  await inPairs.consumeBatches(topic, "g", handle, { size: 3, maxWaitMs: LONG_LEASE_MS, signal });
+  await client.consumeBatches(topic, "g", handle, { size: 3, maxWaitMs: LONG_LEASE_MS, pageSize: 2, commitIntervalMs: 0, signal });
   assert.deepEqual(calls, ["0,1,2 of 0,1,2,3,4,5,6", "3,4,5 of 3,4,5,6"]);
   assert.equal(await unread(), "6");
 }
@@ -842,7 +842,7 @@ export async function aConsumerStartsAtTheLatestRecordOnlyOnce() {
 
 export async function aConsumerFromTheLatestRecordGetsAnUnhandledOneAgain() {
   const { promise: hasStarted, resolve } = deferred();
-  const watched = await throughProxy((_url, pass) => pass().finally(resolve));
+  const watched = await throughProxy((url, pass) => pass().finally(() => url.includes("/start") && resolve()));
   const consuming = watched.consume(`${topic}.*`, "g", () => Promise.reject(new Error("down")), { start: "latest" });
   const failing = assert.rejects(consuming, /down/);
   await hasStarted;
@@ -877,7 +877,7 @@ export async function aConsumerFiltersAndGetsWholeRecords() {
   await client.publish(topic, value, { partition: 3, key: "é", headers });
   const [record] = await take(1, topic, { header: "type:order.*" });
   const expected = { topic, partition: 3, offset: 1n, key: "é", keyBytes: Buffer.from("é"), headers, value };
-  assert.deepEqual({ ...record }, { ...expected, timestampMs: (await stored())[1].timestamp_ms });
+  assert.deepEqual({ ...record }, { ...expected, timestampMs: (await stored())[1].timestamp_ms, member: record.member });
   assert.throws(() => record.text(), TypeError);
 }
 
@@ -938,7 +938,7 @@ export async function aPageHasAtMostPageSizeRecords() {
   const counting = await throughProxy(countRecords);
   await readAll({ pageSize: 2 }, counting);
   await counting.consume(topic, "g", (record) => record.json() === 4 && stop.abort(), { pageSize: 3, signal });
-  assert.deepEqual(counts, [2, 2, 1, 3, 2]);
+  assert.deepEqual(counts.filter(Boolean), [2, 2, 1, 3, 2]);
 }
 
 export async function readsBetweenTwoTimes() {

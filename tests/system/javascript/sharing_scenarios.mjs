@@ -106,6 +106,39 @@ export async function batchesAndFiltersWorkWithSharing() {
   assert.deepEqual(await unread(), []);
 }
 
+/** Consumers stop at drawn points, so each must also have committed exactly what it has handled. */
+export async function aMemberMergesItsPartitionsByTimestamp() {
+  let state = 1;
+  const draw = (choices) => choices[(state = (state * 48_271) % 2_147_483_647) % choices.length];
+  const now = Date.now();
+  const cases = [[3, { pageSize: 4 }], [20, { pageSize: 16, backoffMs: [] }], [12, { pageSize: 50, size: 7, maxWaitMs: 0 }]];
+  for (const [partitions, options] of cases) {
+    const name = `${topic}.${partitions}`;
+    await create(name, partitions + 1);
+    const skewed = [...range(partitions), ...Array(partitions).fill(1)];
+    const lines = range(120).map((value) => JSON.stringify({ value: `${value}`, partition: draw(skewed), timestamp_ms: now + value }));
+    await client.request("POST", `/broker/topics/${name}/produce-ndjson?format=records`, { body: lines.join("\n") });
+
+    const seen = [];
+    while (seen.length < 120) {
+      const last = Math.min(120, seen.length + draw([5, 30, 70]));
+      const handle = (records) => void (seen.push(...[records].flat().map((record) => record.json())) >= last && consumer.stop());
+      const consumer = new Running({ topics: name, handle, ...options });
+      await consumer.done;
+    }
+    assert.deepEqual(seen, range(120));
+  }
+}
+
+export async function aPartitionStaysInOrderIfItsTimestampsDoNot() {
+  await create(topic, 2);
+  const now = Date.now();
+  const records = [["a", 0, 1], ["d", 0, 9], ["e", 0, 2], ["b", 1, 3], ["c", 1, 4]];
+  const lines = records.map(([value, partition, time]) => JSON.stringify({ value, partition, timestamp_ms: now + time }));
+  await client.request("POST", `/broker/topics/${topic}/produce-ndjson?format=records`, { body: lines.join("\n") });
+  assert.deepEqual(await new Running({ pageSize: 2 }).stopAfter(5), [..."abcde"]);
+}
+
 export async function aSeekTakesEffectOnARunningMember() {
   await create();
   await fill(["a", "b"]);
@@ -311,8 +344,7 @@ export async function aFormerOwnersTransactionIsRejectedAndItsRecordComesAgain()
 }
 
 export async function aConsumerThatCommitsInTransactionsGoesOnIfOneOfItsTopicsIsDeleted() {
-  const cases = [true, false].flatMap((share) => [{ share }, { share, size: 10, maxWaitMs: 0 }]);
-  for (const [number, options] of cases.entries()) {
+  for (const [number, options] of [{}, { size: 10, maxWaitMs: 0 }].entries()) {
     const [doomed, kept] = ["doomed", "kept"].map((name) => `${topic}.${number}.${name}`);
     await fill(["x", "y"], doomed);
     await fill(["a"], kept);
@@ -330,8 +362,7 @@ export async function aConsumerThatCommitsInTransactionsGoesOnIfOneOfItsTopicsIs
       });
       await client.request("POST", "/broker/transaction", { body: { operations } });
     }
-    const onlySharing = options.share ? {} : { onRebalance: undefined };
-    const consumer = new Running({ topics: `${topic}.${number}.*`, handle, ...options, ...onlySharing });
+    const consumer = new Running({ topics: `${topic}.${number}.*`, handle, ...options });
     await Promise.race([consumer.done, until(() => consumer.seen.includes("b"))]);
     await consumer.stop();
     assert.deepEqual(consumer.seen, ["a", "b"]);

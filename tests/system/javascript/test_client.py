@@ -35,6 +35,16 @@ def test_retries(url, name):
     assert run_scenario(url, "retry_scenarios.mjs", name) == "passed\n"
 
 
+@each_scenario_of("producer_scenarios.mjs")
+def test_producers(url, name):
+    assert run_scenario(url, "producer_scenarios.mjs", name) == "passed\n"
+
+
+@each_scenario_of("spare_scenarios.mjs")
+def test_spare_jobs(url, name):
+    assert run_scenario(url, "spare_scenarios.mjs", name) == "passed\n"
+
+
 @each_scenario_of("function_scenarios.mjs")
 def test_short_lived_functions(url, name):
     assert run_scenario(url, "function_scenarios.mjs", name) == "passed\n"

@@ -22,6 +22,9 @@ for await (const record of client.read("t", { key: "k", ownPartition: true, sinc
   console.log(record.isTombstone);
 }
 await connect({ maxInFlight: 8 }).work("t", "g", (job) => job.receipt.length, { timeoutMs: 1 });
+const producer = client.producer("t", { holdsCommits: false });
+await client.work("t", "g", (job) => producer.send(job.value, { key: job.key }), { prefetch: false });
+await producer.flush();
 const entry = await client.kv("n").get("k");
 try {
   await client.kv("n").put("k", count, { cas: entry?.cas ?? 0, ttlMs: 1 });

@@ -5,9 +5,12 @@ import { randomUUID } from "node:crypto";
 
 import { AyderError } from "./errors.js";
 import { deleteKey } from "./kv.js";
+import { MAX_RECEIPTS } from "./limits.js";
 import { HELD_ASSIGNMENTS, requireOwnGroups } from "./member.js";
 import { segment } from "./names.js";
 import { hasAny, rejectUnknown, requireGroupAndHandler, requireInteger } from "./options.js";
+import { Output, currentOutput } from "./output.js";
+import { Producer } from "./producer.js";
 import { classify } from "./raw_requests.js";
 import { StoredRecord, batchLine, checkedPage, receipts } from "./records.js";
 import { noteDeletedTopic } from "./rejections.js";
@@ -15,14 +18,13 @@ import { Retries, retrySettings } from "./retries.js";
 import { SharedConsumer } from "./shared_consumer.js";
 import { Content, plainHeaders, stringify, toBytes } from "./values.js";
 import { MAX_TIMER_MS } from "./waiting.js";
-import { Worker } from "./worker.js";
+import { Worker, interruptWorkers } from "./worker.js";
 
 /** @import * as api from "../ayder.d.ts" */
 
 const MAX_PAGE_SIZE = 10_000;
 const DEFAULT_HANDLER_TIMEOUT_MS = 300_000;
-const READ_PAGE_RECORDS = 2000;
-const MAX_RECEIPTS = 10_000;
+const PAGE_RECORDS = 2000;
 const MAX_URL_KEY_LENGTH = 256;
 
 /** @implements {api.Client} */
@@ -30,6 +32,8 @@ export class Client {
   #policy;
   /** @type {Set<Worker>} */
   #workers = new Set();
+  /** The records that this client's producers get outside handlers. */
+  #looseOutput = new Output();
 
   constructor(policy) {
     this.#policy = policy;
@@ -39,7 +43,8 @@ export class Client {
   async request(method, path, options = {}) {
     const { query = {}, body = "", headers = {}, idempotencyKey, signal, timeoutMs, ...rest } = options;
     if (!path.startsWith("/")) throw new TypeError("the path must start with a slash");
-    const { isWrite, isAdministrative, isUrgent, isLongPoll, acknowledged, operations } = classify(method, path, body);
+    const kind = classify(method, path, body);
+    const { isWrite, isAdministrative, isUrgent, isLongPoll, acknowledged, operations } = kind;
     requireOwnGroups(operations);
     const isSafeToRepeat = !isWrite || idempotencyKey !== undefined;
     const { waitMs = Number(query.wait_ms ?? 0), repeatable = isSafeToRepeat, ...unknown } = rest;
@@ -51,25 +56,39 @@ export class Client {
       if (!hasKeyHeader) call.idempotencyKey ??= randomUUID();
     }
     const target = path.replace(/[^!-~]+/g, encodeURI);
+    const output = currentOutput() ?? this.#looseOutput;
+    if (kind.finishesInput && !output.isFlushed) await this.#flush(output);
 
     // A worker must know of these before the response arrives, because an extension may find the jobs finished first.
-    const leases = [...this.#workers].flatMap((worker) => worker.leasesOf(acknowledged));
-    for (const lease of leases) lease.handlerAcks += 1;
+    const attempts = [...this.#workers].flatMap((worker) => worker.attemptsOf(acknowledged));
+    for (const attempt of attempts) attempt.handlerAcks += 1;
     // A member must not retry a record while a transaction that commits it may still arrive.
     const assignments = operations.flatMap((operation) => HELD_ASSIGNMENTS.get(operation?.commit?.member) ?? []);
     for (const assignment of assignments) assignment.unsettledCommits += 1;
     let isSettled = true;
     call.onRefusedRetry = () => (isSettled = false);
+    if (kind.stopsDelivery) interruptWorkers();
     try {
       if (waitMs > 0 || isLongPoll) return await this.#policy.sendNow(method, target, call);
       return await this.#policy.send(method, target, call);
     } catch (error) {
       noteDeletedTopic(error, operations);
       if (error.outcome === "unknown") isSettled = false;
-      else for (const lease of leases) lease.handlerAcks -= 1;
+      else for (const attempt of attempts) attempt.handlerAcks -= 1;
       throw error;
     } finally {
       if (isSettled) for (const assignment of assignments) assignment.unsettledCommits -= 1;
+      if (kind.stopsDelivery) interruptWorkers(); // a receive may have overtaken the request
+    }
+  }
+
+  /** Outside handlers, an error is thrown only once, so that the program can start again. A handler's call still fails. */
+  async #flush(output) {
+    try {
+      await output.flush();
+    } catch (error) {
+      this.#looseOutput.noteSeen(error);
+      throw error;
     }
   }
 
@@ -92,14 +111,26 @@ export class Client {
   async publishBatch(topic, messages, { idempotencyKey = randomUUID(), signal, timeoutMs, ...unknown } = {}) {
     rejectUnknown(unknown);
     if (messages.length === 0) return [];
-    const body = messages.map(batchLine).join("\n");
-    const call = { query: { format: "records" }, body, idempotencyKey, signal, timeoutMs, result: receipts };
-    return this.#policy.send("POST", `/broker/topics/${segment(topic)}/produce-ndjson`, call);
+    return this.#sendLines(batchPath(topic), messages.map(batchLine), { idempotencyKey, signal, timeoutMs });
+  }
+
+  /** @type {api.Client["producer"]} */
+  producer(topic, { holdsCommits = true, ...unknown } = {}) {
+    rejectUnknown(unknown);
+    if (typeof holdsCommits !== "boolean") throw new TypeError("holdsCommits must be true or false");
+    const path = batchPath(topic);
+    const sendLines = (lines) => this.#sendLines(path, lines, { idempotencyKey: randomUUID() });
+    const looseOutput = holdsCommits ? this.#looseOutput : new Output();
+    return new Producer({ topic, sendLines, holdsCommits, looseOutput, warn: this.#policy.warn });
+  }
+
+  #sendLines(path, lines, call) {
+    return this.#policy.send("POST", path, { ...call, query: { format: "records" }, body: lines.join("\n"), result: receipts });
   }
 
   /** @type {api.Client["read"]} */
   async *read(topic, { start = "earliest", partition, ownPartition = false, signal, timeoutMs, ...rest } = {}) {
-    const { key, keyPrefix, header, since, until, endOffset, pageSize = READ_PAGE_RECORDS, ...unknown } = rest;
+    const { key, keyPrefix, header, since, until, endOffset, pageSize = PAGE_RECORDS, ...unknown } = rest;
     rejectUnknown(unknown);
     requireInteger("pageSize", pageSize, 1, MAX_PAGE_SIZE);
     const isWholeTopic = partition === undefined;
@@ -142,13 +173,13 @@ export class Client {
 
   async #consume(topics, group, handle, options, batching = undefined) {
     const { start = "earliest", skipErased = true, signal = new AbortController().signal, ...rest } = options;
-    const { key, keyPrefix, header, commitIntervalMs = 0, pageSize, share = true, ...sharing } = rest;
+    const { key, keyPrefix, header, commitIntervalMs = 1000, pageSize = PAGE_RECORDS, share = true, ...sharing } = rest;
     const { handlerTimeoutMs = DEFAULT_HANDLER_TIMEOUT_MS, onRebalance = () => {}, ...retrying } = sharing;
     const { deadLetter, maxAttempts, backoffMs, ...unknown } = retrying;
     rejectUnknown(unknown);
     requireGroupAndHandler(group, handle);
     requireInteger("commitIntervalMs", commitIntervalMs, 0, MAX_TIMER_MS);
-    if (pageSize !== undefined) requireInteger("pageSize", pageSize, 1, MAX_PAGE_SIZE);
+    requireInteger("pageSize", pageSize, 1, MAX_PAGE_SIZE);
     requireInteger("handlerTimeoutMs", handlerTimeoutMs, 1, MAX_TIMER_MS);
     if (share !== true) throw new TypeError("a group's consumers always share; to get every record, use a group of your own");
     if (typeof onRebalance !== "function") throw new TypeError("onRebalance must be a function");
@@ -163,15 +194,17 @@ export class Client {
   /** @type {api.Client["work"]} */
   async work(topic, group, handle, options = {}) {
     const { concurrency = 1, leaseMs = 30_000, graceMs = MAX_TIMER_MS, signal = new AbortController().signal, ...rest } = options;
-    const { timeoutMs, order, deadLetter, maxAttempts, backoffMs, ...unknown } = rest;
+    const { timeoutMs, order, deadLetter, maxAttempts, backoffMs, prefetch = true, ...unknown } = rest;
     rejectUnknown(unknown);
     requireGroupAndHandler(group, handle);
     requireInteger("concurrency", concurrency, 1, MAX_RECEIPTS);
     requireInteger("leaseMs", leaseMs, 1, MAX_TIMER_MS);
     requireInteger("graceMs", graceMs, 0, MAX_TIMER_MS);
     if (timeoutMs !== undefined) requireInteger("timeoutMs", timeoutMs, 1, MAX_TIMER_MS);
+    if (typeof prefetch !== "boolean") throw new TypeError("prefetch must be true or false");
     const settings = { order, dead_letter: deadLetter, max_attempts: maxAttempts, backoff_ms: backoffMs };
-    const worker = new Worker(this.#policy, { topic, group, handle, concurrency, leaseMs, graceMs, timeoutMs, settings, signal });
+    const limits = { concurrency, prefetch, leaseMs, graceMs, timeoutMs };
+    const worker = new Worker(this.#policy, { topic, group, handle, ...limits, settings, signal });
     this.#workers.add(worker);
     await worker.run().finally(() => this.#workers.delete(worker));
   }
@@ -205,6 +238,10 @@ export class Client {
       },
     };
   }
+}
+
+function batchPath(topic) {
+  return `/broker/topics/${segment(topic)}/produce-ndjson`;
 }
 
 /** Return the value of `since` or `until`. A number stays one, so that the node can reject a time that is in seconds. */

@@ -4,6 +4,8 @@ import { setImmediate } from "node:timers/promises";
 
 import { describeWithCauses } from "./errors.js";
 import { FIRST_BACKOFF_MS, LAST_REQUEST } from "./limits.js";
+import { TimestampMerge } from "./merge.js";
+import { Output, OutputQueue } from "./output.js";
 import { StoredRecord, checkedPage, isErased } from "./records.js";
 import { stringify } from "./values.js";
 import { onAbort, pause, timeUntil } from "./waiting.js";
@@ -11,27 +13,26 @@ import { onAbort, pause, timeUntil } from "./waiting.js";
 const CONSUME_WAIT_MS = 5000;
 /** How often a consumer lets the event loop run. A handler that never waits for I/O would otherwise hold up its timers. */
 const YIELD_INTERVAL_MS = 5;
-const DEFAULT_PAGE_SIZE = 100;
-/** By default, a page for a larger batch has up to this many records. */
-const MAX_BATCH_PAGE_SIZE = 1000;
 /** The longest query string that leaves space for the rest of a request line, of which a node accepts 4,096 bytes by default. */
 const MAX_QUERY_LENGTH = 4000;
 
 /**
- * Reads one page after another, and handles its records in order, singly or in batches. A batch can span several pages.
+ * Reads one page after another, and handles its records in the order of their timestamps, singly or in batches. A batch can span several pages.
  *
  * It commits after each page, or in the background if it has an interval. It also commits after a stop or an exception.
- * `Turn` and `RetryingTurn` adapt it by overriding the methods that are not private.
+ * A record counts as handled once producers have stored its handler's output, and that of all earlier calls.
+ *
+ * This class knows nothing of the group's members. `Turn` and `RetryingTurn` override the methods that are not private.
  */
 export class Consumer {
   /** @type {string | undefined} The `member` of the records and commits. */
   memberId;
   hasFailed = false;
-  /** An *entry* for each record that has been read and not handled. The last one of a page has the cursor after that page. */
+  /** An *entry* for each record that is next to be handled. The last one before a page's cursor has that cursor. */
   waiting = [];
   /** Whether a record was left out that must be read again. A cursor would commit it, so only offsets are committed. */
   hasGap = false;
-  /** Whether the last page reached the end of its partitions. */
+  /** Whether `waiting` reaches the end of all partitions. */
   isCaughtUp = false;
   #stop = new AbortController();
   #markedTopicIds = new Set();
@@ -39,10 +40,16 @@ export class Consumer {
   #uncommittedCursor = "";
   /** For each partition, the commit of its last handled record after that cursor, until it is committed. */
   #uncommittedOffsets = new Map();
+  #awaitingOutput = new OutputQueue(
+    (entries) => this.#noteHandled(entries),
+    (error, entries) => this.#stopForOutput(error, entries),
+  );
+  #merge;
 
-  constructor(policy, options) {
+  constructor(policy, options, partitions) {
     this.policy = policy;
     this.options = options;
+    this.#merge = new TimestampMerge(partitions.map(partitionName));
   }
 
   async run() {
@@ -59,6 +66,7 @@ export class Consumer {
     this.hasFailed = results.some(({ status }) => status === "rejected");
     await this.commitLast();
     await Promise.all(tasks); // throws the error that stopped the consumer, if any
+    if (this.#awaitingOutput.failure) throw this.#awaitingOutput.failure;
   }
 
   /** Start no further call of the handler. */
@@ -69,11 +77,6 @@ export class Consumer {
   /** Aborted by `stop`. */
   get stopSignal() {
     return this.#stop.signal;
-  }
-
-  /** Whether other work on the event loop, such as a commit, must get to run between calls of the handler. */
-  get hasBackgroundWork() {
-    return this.options.commitIntervalMs > 0;
   }
 
   /** Whether the next call of the handler must wait. */
@@ -93,25 +96,37 @@ export class Consumer {
     return this.policy.sendNow("POST", "/broker/commit", call);
   }
 
-  callHandler(entries) {
-    return callHandler(this.options, entries);
+  callHandler(entries, output) {
+    const { handle, batching } = this.options;
+    return output.track(handle, batching ? entries.map(({ record }) => record) : entries[0].record);
   }
 
-  /** Call the handler, and return whether the entries are finished. */
+  /** Call the handler, and finish the entries if it returns. */
   async handle(entries) {
+    const output = new Output(this.#awaitingOutput);
     try {
-      await this.callHandler(entries);
-      return true;
+      await this.callHandler(entries, output);
     } catch (error) {
-      this.handleFailure(error, entries);
-      return false;
+      this.reportFailure(error, entries);
+      throw error;
+    } finally {
+      output.close();
     }
+    this.finish(entries, output);
   }
 
-  /** Throw the handler's error, unless the consumer can go on without finishing the entries. */
-  handleFailure(error, entries) {
+  /** Have the entries committed, once any `output` is stored. */
+  finish(entries, output = undefined) {
+    this.#awaitingOutput.add(entries, output);
+  }
+
+  reportFailure(error, entries) {
     this.policy.warn(`the handler failed for ${this.placeOf(entries)}: ${describeWithCauses(error)}`);
-    throw error;
+  }
+
+  #stopForOutput(error, entries) {
+    this.stop();
+    this.reportFailure(error, entries);
   }
 
   placeOf(entries) {
@@ -134,8 +149,9 @@ export class Consumer {
       const page = await this.policy.persist(signal, () => this.#nextPage(cursor));
       if (!page) return;
       if (start === "latest") await this.#markStarts(page);
-      this.isCaughtUp = !page.truncated;
-      if (page.next_cursor === cursor) await pause(Math.min(FIRST_BACKOFF_MS, this.timeUntilDue()), signal);
+      const hasReadAll = this.#merge.isEmpty;
+      this.isCaughtUp = hasReadAll && !page.truncated;
+      if (hasReadAll && page.next_cursor === cursor) await pause(Math.min(FIRST_BACKOFF_MS, this.timeUntilDue()), signal);
       else this.#addRecords(page);
       await this.handleDueRecords();
       // The first page is committed at once, even if it is empty. Otherwise "latest" would apply again after a restart.
@@ -146,11 +162,11 @@ export class Consumer {
 
   async #nextPage(cursor) {
     const { topics, group, filter, pageSize } = this.options;
-    const waitMs = cursor ? Math.min(CONSUME_WAIT_MS, this.timeUntilDue()) : 0;
-    const limit = pageSize ?? (this.batchSize > DEFAULT_PAGE_SIZE ? Math.min(this.batchSize, MAX_BATCH_PAGE_SIZE) : undefined);
-    const query = { topics, group, ...filter, limit, encoding: "b64", wait_ms: waitMs };
+    const waitMs = cursor && this.#merge.isEmpty ? Math.min(CONSUME_WAIT_MS, this.timeUntilDue()) : 0;
+    const query = { topics, group, ...filter, limit: pageSize, encoding: "b64", wait_ms: waitMs };
     const headers = cursor ? { "last-event-id": cursor } : {}; // a cursor can be too long for a URL
-    const page = await this.fetchPage({ query, headers, waitMs, isWrite: false, signal: this.#stop.signal });
+    const paused = this.#merge.heldPartitions;
+    const page = await this.fetchPage({ query, headers, paused, waitMs, isWrite: false, signal: this.#stop.signal });
     for (const notice of ["skipped", "deleted"]) {
       if (page[notice]) this.policy.warn(`while reading ${topics}: ${notice} ${stringify(page[notice])}`);
     }
@@ -174,26 +190,46 @@ export class Consumer {
   }
 
   #addRecords(page) {
-    for (const entry of this.entriesOf(page)) this.waiting.push(entry);
-    if (this.waiting.length > 0) this.waiting.at(-1).cursor = page.next_cursor;
-    else if (!this.hasGap) this.#noteHandledUpTo(page.next_cursor);
+    const dueAt = performance.now() + (this.options.batching?.maxWaitMs ?? 0);
+    for (const entry of this.prioritized(this.#merge.add(this.entriesOf(page), page.truncated))) {
+      entry.dueAt = dueAt;
+      this.waiting.push(entry);
+    }
+    if (!this.#merge.isEmpty) this.isCaughtUp = false;
+    else if (this.waiting.length > 0) this.waiting.at(-1).cursor = page.next_cursor;
+    else if (!this.hasGap) this.finish([{ cursor: page.next_cursor }]);
   }
 
   /** Return entries for those records of a page that the handler should get. */
   entriesOf(page) {
-    const { skipErased, batching } = this.options;
-    const dueAt = performance.now() + (batching?.maxWaitMs ?? 0);
+    const { skipErased } = this.options;
     const { memberId: member } = this;
     const entries = [];
+    let previous;
     for (const message of page.messages) {
       const { topic, partition, offset } = message;
       const record = new StoredRecord(topic, message);
       if (skipErased && isErased(record)) continue;
-      if (member) Object.assign(record, { member });
+      record.member = member;
       const commit = { group: this.options.group, topic, topic_id: page.topic_ids[topic], partition, offset, member };
-      entries.push({ record, commit, dueAt, cursor: "" });
+      const isSamePartition = previous?.commit.partition === partition && previous.commit.topic === topic;
+      const name = isSamePartition ? previous.partitionName : partitionName(commit); // hashing a new string for each is slow
+      previous = { record, commit, partitionName: name, mergeTimeMs: 0, dueAt: 0, cursor: "" };
+      entries.push(previous);
     }
     return entries;
+  }
+
+  /** Return merged entries in the order in which they are handled. */
+  prioritized(entries) {
+    return entries;
+  }
+
+  /** Forget the records of a partition that have been read and not handled. */
+  dropPartition(name) {
+    this.waiting = this.waiting.filter((entry) => entry.partitionName !== name);
+    this.#merge.drop(name);
+    this.hasGap = true;
   }
 
   /** Return for how many milliseconds a read may wait: until the oldest record must be handled, even if its batch is not full. */
@@ -217,20 +253,20 @@ export class Consumer {
     for (let count; (count = this.dueCount()) > 0; ) {
       while (this.mustWait && !signal.aborted) await pause(FIRST_BACKOFF_MS, signal);
       if (signal.aborted) return;
-      const entries = this.waiting.splice(0, count);
-      if (await this.handle(entries)) this.#noteFinished(entries);
+      await this.handle(this.waiting.splice(0, count));
+      if (this.#awaitingOutput.isFull) await this.#awaitingOutput.settled();
 
-      if (this.hasBackgroundWork && performance.now() >= yieldAt) {
+      if (performance.now() >= yieldAt) {
         await setImmediate();
         yieldAt = performance.now() + YIELD_INTERVAL_MS;
       }
     }
   }
 
-  #noteFinished(entries) {
-    for (const { commit, cursor } of entries) {
+  #noteHandled(entries) {
+    for (const { commit, partitionName: name, cursor } of entries) {
       if (cursor && !this.hasGap) this.#noteHandledUpTo(cursor);
-      else this.#uncommittedOffsets.set(partitionName(commit), commit);
+      else this.#uncommittedOffsets.set(name, commit);
     }
   }
 
@@ -248,6 +284,7 @@ export class Consumer {
 
   /** Commit what has been handled so far. More records may be handled meanwhile. */
   async commit(call) {
+    if (!this.#awaitingOutput.isEmpty) await this.#awaitingOutput.settled();
     const cursor = this.#uncommittedCursor;
     const offsets = new Map(this.#uncommittedOffsets);
     if (cursor) {
@@ -273,10 +310,6 @@ export class Consumer {
       await this.#commitOffsets(others, call);
     }
   }
-}
-
-export function callHandler({ handle, batching }, entries) {
-  return handle(batching ? entries.map(({ record }) => record) : entries[0].record);
 }
 
 /** Return a partition's name, in the form that the parameter `paused` takes. */

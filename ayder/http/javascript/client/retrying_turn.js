@@ -1,9 +1,9 @@
 /** Retries the records for which a consumer's handler fails, and writes their dead letters. */
 
-import { callHandler, partitionName } from "./consumer.js";
 import { describeWithCauses, withCauses } from "./errors.js";
 import { CLEANUP_MS } from "./limits.js";
 import { segment } from "./names.js";
+import { Output } from "./output.js";
 import { isRejection, noteDeletedTopic } from "./rejections.js";
 import { Turn } from "./turn.js";
 import { timeUntil } from "./waiting.js";
@@ -49,10 +49,10 @@ export class RetryingTurn extends Turn {
   }
 
   fetchPage(call) {
-    return super.fetchPage({ ...call, paused: this.#retries.paused });
+    return super.fetchPage({ ...call, paused: [...this.#retries.paused, ...call.paused] });
   }
 
-  /** Put the suspects first. Drop the records of paused partitions, because `paused` may be incomplete or ignored. */
+  /** Drop the records of paused partitions, because `paused` may be incomplete or ignored. */
   entriesOf(page) {
     const all = super.entriesOf(page);
     const entries = all.filter(({ commit }) => !this.#retries.isPaused(commit));
@@ -60,12 +60,16 @@ export class RetryingTurn extends Turn {
       this.hasGap = true;
       this.isCaughtUp ||= entries.length === 0; // or a retry would wait until the whole backlog had been read and dropped
     }
-    // A suspect that follows another record of its partition must not overtake it.
+    return entries;
+  }
+
+  /** Put the suspects first, except those that follow another record of their partition. */
+  prioritized(entries) {
     const blocked = new Set();
     const first = [];
     const others = [];
     for (const entry of entries) {
-      const name = partitionName(entry.commit);
+      const name = entry.partitionName;
       if (!this.#retries.isSuspect(entry.commit)) blocked.add(name);
       (blocked.has(name) ? others : first).push(entry);
     }
@@ -93,12 +97,12 @@ export class RetryingTurn extends Turn {
     const commits = entries.map(({ commit }) => commit);
     const isDead = this.#retries.failureOf(commits[0])?.isDead;
     const isFinished = isDead ? await this.#writeDeadLetter(entries) : await this.#attempt(entries, commits);
-    if (!isFinished) return false;
+    if (!isFinished) return;
 
+    this.finish(entries);
     this.#retries.noteFinished(commits);
     const hasIncompleteBatch = this.waiting.length > 0 && this.waiting.length < this.batchSize;
     if (!hasIncompleteBatch) this.#endIfRetryIsDue(false);
-    return true;
   }
 
   #endIfRetryIsDue(areOthersIdle) {
@@ -134,7 +138,7 @@ export class RetryingTurn extends Turn {
     const next = failure.isDead ? "it becomes a dead letter" : `it is retried in ${timeUntil(failure.pausedUntil)} ms`;
     this.policy.warn(`${problem} in attempt ${failure.attempts}, so ${next}: ${failure.reason}`);
     if (failure.isDead) return this.#writeDeadLetter(entries);
-    this.#dropPartition(commits[0]);
+    this.dropPartition(entries[0].partitionName);
     return false;
   }
 
@@ -156,15 +160,19 @@ export class RetryingTurn extends Turn {
         if (controller.signal.aborted) this.#retries.abandonedCalls -= 1;
         resolve(outcome);
       };
-      const call = async () => callHandler(this.options, entries);
-      call().then(() => end(undefined), (error) => end({ error, isHang: false }));
+      this.#callAndFlush(entries).then(() => end(undefined), (error) => end({ error, isHang: false }));
     });
   }
 
-  #dropPartition(commit) {
-    const name = partitionName(commit);
-    this.waiting = this.waiting.filter((entry) => partitionName(entry.commit) !== name);
-    this.hasGap = true;
+  /** The call includes its output, because a later record of the partition must not be handled before a retry. */
+  async #callAndFlush(entries) {
+    const output = new Output();
+    try {
+      await this.callHandler(entries, output);
+    } finally {
+      output.close();
+    }
+    if (!output.isFlushed) await output.flush();
   }
 
   /** Copy and commit a dead record in one transaction, and return whether that has happened. If not, pause its partition. */
@@ -189,7 +197,7 @@ export class RetryingTurn extends Turn {
       this.policy.warn(`${this.placeOf(entries)} may not have become a dead letter, so it is read again: ${error.message}`);
       this.#retries.configuredTopics.delete(commit.topic);
       failure.pausedUntil = performance.now() + DEAD_LETTER_RETRY_MS;
-      this.#dropPartition(commit);
+      this.dropPartition(entries[0].partitionName);
       return false;
     }
   }

@@ -20,15 +20,11 @@ export class Turn extends Consumer {
   #consumerSignal;
 
   constructor(policy, options, member, assignment) {
-    super(policy, { ...options, signal: assignment.signal });
+    super(policy, { ...options, signal: assignment.signal }, assignment.partitions);
     this.memberId = assignment.memberId;
     this.member = member;
     this.assignment = assignment;
     this.#consumerSignal = options.signal;
-  }
-
-  get hasBackgroundWork() {
-    return true;
   }
 
   /** A timer cannot end the lease while the process is paused or the event loop is blocked, so each call checks it. */
@@ -57,8 +53,8 @@ export class Turn extends Consumer {
     }
   }
 
-  callHandler(entries) {
-    return this.withinHandlerTimeout(() => super.callHandler(entries));
+  handle(entries) {
+    return this.withinHandlerTimeout(() => super.handle(entries));
   }
 
   /** Wait for `action()`. If it takes too long, and another member can take over, commit and leave the group meanwhile. */
@@ -83,9 +79,8 @@ export class Turn extends Consumer {
     await this.member.leave("handler_timeout");
   }
 
-  handleFailure(error, entries) {
-    if (isRejection(error, this.assignment)) throw error;
-    super.handleFailure(error, entries);
+  reportFailure(error, entries) {
+    if (!isRejection(error, this.assignment)) super.reportFailure(error, entries);
   }
 
   /** While the lease lasts, keep the partitions until the commit has succeeded, so that their next owner repeats nothing. */

@@ -3,19 +3,17 @@
 import { randomUUID } from "node:crypto";
 import { setImmediate } from "node:timers/promises";
 
-import { AyderError, PermanentError, describe, withCauses } from "./errors.js";
-import { CLEANUP_MS, FIRST_BACKOFF_MS, LAST_REQUEST } from "./limits.js";
+import { Attempt } from "./attempt.js";
+import { AyderError } from "./errors.js";
+import { CLEANUP_MS, FIRST_BACKOFF_MS, LAST_REQUEST, MAX_RECEIPTS } from "./limits.js";
 import { segment, uniqueName } from "./names.js";
 import { hasAny } from "./options.js";
-import { StoredRecord, checkedPage } from "./records.js";
+import { checkedPage } from "./records.js";
+import { MIN_SPARE_LEASE_MS, SpareJobs } from "./spare_jobs.js";
 import { onAbort, pause } from "./waiting.js";
-
-/** @import * as api from "../ayder.d.ts" */
 
 /** Short, because a worker that stops waits for its last receive, whose response may already hold leased jobs. */
 const RECEIVE_WAIT_MS = 1000;
-/** The time that a handler gets to end after its timeout, so that it does not run alongside the job's retry. */
-const HANDLER_CLEANUP_MS = 2000;
 /** For each outcome of a job, the refusals that a retry can get because its first attempt succeeded. */
 const REFUSALS_OF_A_RETRY = {
   ack: ["finished"],
@@ -24,17 +22,12 @@ const REFUSALS_OF_A_RETRY = {
   release: ["finished", "given_back", "taken_over"],
 };
 
-/** What a worker knows about a job, from its start until its outcome has been reported. */
-class Lease {
-  controller = new AbortController();
-  extendedAt = performance.now();
-  isRunning = true;
-  /** The number of the handler's own requests, such as transactions, that may have acknowledged the job. */
-  handlerAcks = 0;
+/** @type {Set<Worker>} The workers of all clients, because a handler may use any client to hold its queue. */
+const RUNNING_WORKERS = new Set();
 
-  abort(reason) {
-    if (this.isRunning) this.controller.abort(new Error(reason));
-  }
+/** Make all workers in this process release their spare jobs, including those that are on their way. */
+export function interruptWorkers() {
+  for (const worker of RUNNING_WORKERS) worker.spare.interrupt();
 }
 
 /**
@@ -42,9 +35,14 @@ class Lease {
  *
  * - Free. One long poll at a time takes all free slots, and asks for that many jobs.
  * - Receiving. It becomes free again if the response has no job for it.
- * - Running a job. After a failure is reported, the slot is free.
+ * - Running a job. That lasts until the handler's output is stored, or its failure is reported.
  * - Acknowledging. One request at a time acknowledges all finished jobs, and also receives the next jobs for their slots.
  *   If a rate limit refuses that, a plain acknowledgement follows, to which the limit does not apply.
+ *
+ * While jobs are short, a receive also asks for *spare* jobs. The slots of a response that has any run those too, and only then
+ * wait for their output and acknowledge them. The node makes sure that a kill can turn no job of such a response into a dead or
+ * expired one, so no other job's acknowledgement may wait. No receive is sent while jobs are being released, because it would
+ * get newer ones.
  *
  * One request extends all leases. That includes those of finished jobs, because an acknowledgement may need a retry.
  *
@@ -52,13 +50,19 @@ class Lease {
  * lost response cannot make this worker skip a job.
  */
 export class Worker {
+  spare = new SpareJobs((unstarted) => this.#endHold(unstarted));
   #name = uniqueName();
   #stop = new AbortController();
-  /** @type {Map<string, Lease>} By receipt. */
-  #leases = new Map();
+  /** @type {Map<string, Attempt>} By receipt. */
+  #attempts = new Map();
   /** @type {string[]} The receipts that the next request acknowledges. */
   #finished = [];
+  /** The number of slots that wait for that request. */
+  #finishedSlots = 0;
+  #isAcknowledgementDue = false;
   #isAcknowledging = false;
+  /** @type {Set<Promise<boolean>>} */
+  #releases = new Set();
   #ownsPartitions = false;
   #hasGivenUp = false;
   #wake = () => {};
@@ -76,16 +80,20 @@ export class Worker {
     let graceTimer;
     const stop = () => {
       this.#stop.abort();
+      this.spare.endHold();
       graceTimer ??= setTimeout(() => (graceTimer = this.#endGracePeriod()), graceMs);
       this.#wake();
     };
     const stopListening = onAbort(signal, stop);
     const extending = setInterval(() => this.#extend(), leaseMs / 3);
+    RUNNING_WORKERS.add(this);
     try {
       await this.#poll();
     } finally {
       stop();
       while (this.freeSlots < concurrency && !this.#hasGivenUp) await this.#changed();
+      await Promise.all(this.#releases);
+      RUNNING_WORKERS.delete(this);
       stopListening();
       clearTimeout(graceTimer);
       clearInterval(extending);
@@ -93,12 +101,12 @@ export class Worker {
     }
   }
 
-  leasesOf(receipts) {
-    return receipts.flatMap((receipt) => this.#leases.get(receipt) ?? []);
+  attemptsOf(receipts) {
+    return receipts.flatMap((receipt) => this.#attempts.get(receipt) ?? []);
   }
 
   #endGracePeriod() {
-    for (const lease of this.#leases.values()) lease.abort("the worker is stopping");
+    for (const attempt of this.#attempts.values()) attempt.abort(new Error("the worker is stopping"));
     return setTimeout(() => {
       this.policy.warn(`${this.path}: stopped with unfinished jobs, which are redelivered when their leases expire`);
       this.#hasGivenUp = true;
@@ -135,8 +143,11 @@ export class Worker {
 
   /** Receive and start up to `slots` jobs, and return their number. The slots that get no job become free. */
   async #receive(slots, { waitMs = 0, ...call }) {
+    if (this.#releases.size > 0) await Promise.all(this.#releases);
     const { leaseMs } = this.options;
+    const { epoch } = this.spare;
     const query = { limit: slots, lease_ms: leaseMs, wait_ms: waitMs, worker: this.#name, one_per_partition: 1, encoding: "b64" };
+    query.spare = this.#spareCountFor(slots) || undefined;
     const result = (fields, { headers, wasRepeated }) => ({ page: checkedPage(fields), headers, wasRepeated });
     const sentAt = performance.now();
     let started = 0;
@@ -145,18 +156,23 @@ export class Worker {
       const { page, headers, wasRepeated } = await receiving;
       this.#warnOfLost("ack", page, wasRepeated);
       this.#ownsPartitions = page.order === "partition";
+      const elapsedMs = performance.now() - sentAt;
       // After a slow response, another worker may have taken over a partition, and started its later jobs.
-      const mayHaveExpired = this.#ownsPartitions && performance.now() - sentAt > (2 * leaseMs) / 3;
+      const mayHaveExpired = this.#ownsPartitions && elapsedMs > (2 * leaseMs) / 3;
       const messages = mayHaveExpired ? await this.#stillLeased(page.messages) : page.messages;
       // A node before 0.10.0 ignores the parameter, and running its jobs would break their order.
       const mayBreakOrder = this.#ownsPartitions && headers["ayder-warning"]?.includes("one_per_partition");
+      const hasSpareJobs = messages.length > slots;
       if (messages.length > 0 && (this.#stop.signal.aborted || mayBreakOrder)) {
-        await this.#report("release", { receipts: messages.map((message) => message.receipt) }, LAST_REQUEST);
+        await this.#release(messages, hasSpareJobs);
         if (mayBreakOrder) throw new AyderError("not_supported", "order by partition needs ayder 0.10.0", { temporary: true });
         return 0;
       }
-      started = messages.length;
-      for (const message of messages) this.#runJob(message);
+      const mayHold = epoch === this.spare.epoch && elapsedMs < leaseMs / 3;
+      if (hasSpareJobs && mayHold) this.spare.hold(messages.slice(slots));
+      else if (hasSpareJobs) this.#release(messages.slice(slots), true);
+      started = Math.min(messages.length, slots);
+      for (const message of messages.slice(0, slots)) this.#runSlot(message, hasSpareJobs);
       return started;
     } catch (error) {
       if (!call.body || error.code !== "rate_limited") throw error;
@@ -167,73 +183,110 @@ export class Worker {
     }
   }
 
+  #spareCountFor(slots) {
+    const { prefetch, leaseMs, concurrency } = this.options;
+    const hasSpace = concurrency + this.#attempts.size < MAX_RECEIPTS / 2; // one request must be able to extend all leases
+    return prefetch && leaseMs >= MIN_SPARE_LEASE_MS && hasSpace ? this.spare.countFor(slots) : 0;
+  }
+
   async #stillLeased(messages) {
     if (messages.length === 0) return [];
     const lost = await this.#sendExtension(messages.map((message) => message.receipt));
     return messages.filter((message) => !lost.has(message.receipt));
   }
 
-  async #runJob(message) {
+  /** Run a job, and then spare ones if it came with any. The slot's next jobs are received with their acknowledgement. */
+  async #runSlot(first, takesSpareJobs) {
     const { topic, handle, timeoutMs } = this.options;
-    const { receipt, attempt } = message;
-    const lease = new Lease();
-    const { signal } = lease.controller;
-    /** @type {api.Job} */
-    const job = Object.assign(new StoredRecord(topic, message), { attempt, receipt, signal });
-    this.#leases.set(receipt, lease);
-    let failure;
-    try {
-      await (timeoutMs === undefined ? handle(job) : withTimeout(() => handle(job), timeoutMs, lease.controller));
-    } catch (error) {
-      // A node does not count an attempt that failed only because its disk was full.
-      const headers = { "ayder-failure-cause": failureCause(error) };
-      failure = { reason: describe(error), isPermanent: error instanceof PermanentError, headers };
-    }
-    lease.isRunning = false;
+    const outcomes = [];
+    for (let message = first; message; ) {
+      const attempt = new Attempt(topic, message);
+      const { receipt, output } = attempt;
+      this.#attempts.set(receipt, attempt);
+      await attempt.run(handle, timeoutMs);
+      this.spare.noteJob(performance.now() - attempt.startedAt);
 
+      if (!attempt.hasSucceeded || output.failure) this.spare.interrupt();
+      if (attempt.hasSucceeded && output.isComplete) this.#finished.push(receipt);
+      else outcomes.push(this.#conclude(attempt));
+      if (output.isBackedUp) await output.settled();
+      message = takesSpareJobs ? this.spare.next(performance.now()) : undefined;
+    }
+    await Promise.all(outcomes);
+    this.#finishedSlots += 1;
+    this.#acknowledge();
+  }
+
+  /** Wait for a job's output, and then have the job acknowledged, or report why it is not finished. */
+  async #conclude(attempt) {
+    await attempt.flushOutput();
+    const { job, receipt, failure, interruption } = attempt;
+    if (attempt.hasSucceeded) {
+      this.#finished.push(receipt);
+      if (!this.spare.isHolding) this.#acknowledge();
+      return;
+    }
+
+    this.spare.interrupt();
     const receipts = [receipt];
-    const hasTimedOut = signal.reason?.name === "TimeoutError";
-    if (hasTimedOut) failure = { reason: describe(signal.reason), isPermanent: false };
-    if (signal.aborted && !hasTimedOut) {
-      // The handler may have returned early, so an acknowledgement could lose the job.
-      this.policy.warn(`${this.path}: job ${job.partition}/${job.offset} was aborted: ${signal.reason.message}`);
+    if (interruption) {
+      this.policy.warn(`${this.path}: job ${job.partition}/${job.offset} was aborted: ${interruption.message}`);
       await this.#report("release", { receipts });
-    } else if (failure) {
+    } else {
       const { reason, isPermanent, headers } = failure;
       this.policy.warn(`${this.path}: job ${job.partition}/${job.offset} failed: ${reason}`);
       const isDead = isPermanent && (await this.#report("dead-letter", { receipts, reason }, { headers }));
       if (!isDead) await this.#report("nack", { receipts, reason }, { headers });
-    } else {
-      this.#finished.push(receipt);
-      if (!this.#isAcknowledging) this.#acknowledge();
-      return;
     }
-    this.#leases.delete(receipt);
-    this.#free(1);
+    this.#attempts.delete(receipt);
   }
 
+  #endHold(unstarted) {
+    if (unstarted.length > 0) this.#release(unstarted, true);
+    if (this.#finished.length > 0) this.#acknowledge();
+  }
+
+  /** Return jobs that have not started. The node gives spare ones out again before any newer job. */
+  #release(messages, areSpare) {
+    const body = { receipts: messages.map((message) => message.receipt) };
+    const timeLimits = this.#stop.signal.aborted ? LAST_REQUEST : {};
+    const releasing = this.#report("release", body, { query: { spare: areSpare ? 1 : undefined }, ...timeLimits });
+    this.#releases.add(releasing);
+    return releasing.finally(() => this.#releases.delete(releasing));
+  }
+
+  /** Acknowledge the finished jobs, after any request that is doing so already. */
   async #acknowledge() {
+    this.#isAcknowledgementDue = true;
+    if (this.#isAcknowledging) return;
     this.#isAcknowledging = true;
-    while (this.#finished.length > 0) {
+    while (this.#isAcknowledgementDue) {
       await setImmediate(); // so that the jobs that finish together share a request
       const receipts = this.#finished.splice(0);
-      if (this.#stop.signal.aborted) {
-        await this.#report("ack", { receipts });
-        this.#free(receipts.length);
-      } else {
-        const receiving = this.#receive(receipts.length, { body: { ack: receipts }, finalCode: "rate_limited" });
-        await receiving.catch((error) => this.policy.warn(`${this.path}: jobs may be redelivered: ${error.message}`));
-      }
-      for (const receipt of receipts) this.#leases.delete(receipt);
+      const slots = this.#finishedSlots;
+      this.#finishedSlots = 0;
+      this.#isAcknowledgementDue = false;
+      await this.#sendAcknowledgement(receipts, slots);
+      for (const receipt of receipts) this.#attempts.delete(receipt);
     }
     this.#isAcknowledging = false;
   }
 
+  async #sendAcknowledgement(receipts, slots) {
+    if (receipts.length > 0 && slots > 0 && !this.#stop.signal.aborted) {
+      const receiving = this.#receive(slots, { body: { ack: receipts }, finalCode: "rate_limited" });
+      await receiving.catch((error) => this.policy.warn(`${this.path}: jobs may be redelivered: ${error.message}`));
+      return;
+    }
+    if (receipts.length > 0) await this.#report("ack", { receipts });
+    this.#free(slots);
+  }
+
   /** Extend all leases, and abort the jobs that another worker may get. */
   async #extend() {
-    if (this.#leases.size === 0) return;
+    if (this.#attempts.size === 0) return;
     const { leaseMs } = this.options;
-    const leases = new Map(this.#leases);
+    const attempts = new Map(this.#attempts);
     const sentAt = performance.now();
     // A third of the lease has passed, so it expires when this request times out.
     const timeoutMs = Math.ceil((2 * leaseMs) / 3);
@@ -241,16 +294,16 @@ export class Worker {
     let lost;
     let reason = "its lease was lost";
     try {
-      lost = await this.#sendExtension([...leases.keys()], { timeoutMs, hedgeAfterMs });
+      lost = await this.#sendExtension([...attempts.keys()], { timeoutMs, hedgeAfterMs });
     } catch (error) {
-      lost = new Set(leases.keys());
+      lost = new Set(attempts.keys());
       reason = `its lease could not be extended: ${error.message}`;
     }
-    for (const [receipt, lease] of leases) {
-      const isUpToDate = lease.extendedAt > sentAt;
+    for (const [receipt, attempt] of attempts) {
+      const isUpToDate = attempt.extendedAt > sentAt;
       if (isUpToDate) continue;
-      if (lost.has(receipt)) lease.abort(reason);
-      else lease.extendedAt = sentAt;
+      if (lost.has(receipt)) attempt.abort(new Error(reason));
+      else attempt.extendedAt = sentAt;
     }
   }
 
@@ -283,7 +336,7 @@ export class Worker {
   #lostReceipts({ refused = [] }, expectedReasons = []) {
     const lost = new Set();
     for (const { receipt, reason } of refused) {
-      const isFinishedByHandler = reason === "finished" && this.#leases.get(receipt)?.handlerAcks > 0;
+      const isFinishedByHandler = reason === "finished" && this.#attempts.get(receipt)?.handlerAcks > 0;
       if (!isFinishedByHandler && !expectedReasons.includes(reason)) lost.add(receipt);
     }
     return lost;
@@ -296,35 +349,5 @@ export class Worker {
 
   #changed() {
     return new Promise((resolve) => (this.#wake = () => resolve(undefined)));
-  }
-}
-
-function isDiskFull(error) {
-  if (!(error instanceof AyderError) || error.code !== "storage_full") return false;
-  return error.details.resource === "disk";
-}
-
-/** Returns the value of `Ayder-Failure-Cause` for a handler's error. */
-function failureCause(error) {
-  const errors = withCauses(error);
-  if (errors.some(isDiskFull)) return "disk_full";
-  // A write is retried until its timeout, which can interrupt the last attempt before the node has rejected it again.
-  return errors.some((each) => each instanceof AyderError && each.outcome === "unknown") ? "unavailable" : "other";
-}
-
-/** Wait for `handle()`. After `timeoutMs`, abort `controller`, and wait only for the handler's clean-up. */
-async function withTimeout(handle, timeoutMs, controller) {
-  let timer;
-  const abandoned = new Promise((resolve) => {
-    const timeOut = () => {
-      controller.abort(new DOMException(`the handler did not return within ${timeoutMs} ms`, "TimeoutError"));
-      timer = setTimeout(resolve, HANDLER_CLEANUP_MS);
-    };
-    timer = setTimeout(timeOut, timeoutMs).unref(); // a worker that has stopped must not keep the process alive
-  });
-  try {
-    await Promise.race([handle(), abandoned]);
-  } finally {
-    clearTimeout(timer);
   }
 }
