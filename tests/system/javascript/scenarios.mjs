@@ -4,7 +4,7 @@ import { once } from "node:events";
 import http from "node:http";
 import { setTimeout as sleep } from "node:timers/promises";
 import { PermanentError, connect } from "ayder";
-import { PATIENT, api, client, create, deferred, fill, onWarning, range, signal, stop } from "./scenario_helpers.mjs";
+import { PATIENT, api, client, create, deferred, fill, range, signal, stop } from "./scenario_helpers.mjs";
 import { stopClock, take, throughProxy, topic, until, warnings, wasWarned } from "./scenario_helpers.mjs";
 
 const LONG_LEASE_MS = 600_000;
