@@ -435,7 +435,7 @@ class JsonReader:
             return self._first_fitting(reads, value, path)
         changed_before = self._changed
         path_of_text = self.path_of_text
-        inexact = []
+        inexact: list[Any] = []
         advice = ""
         self._open_choices += 1
         try:
