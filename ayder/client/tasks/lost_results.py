@@ -1,6 +1,6 @@
 """Decides whether a dead run's results have expired, so that a redrive would repeat steps that have succeeded.
 
-The console's ``task_expiry.js`` has the same rules. When you change one, change both.
+The console's ``task_refusals.js`` has the same rules. When you change one, change both.
 
 A run with a head has lost results if it has fewer than the head counts. A run without one has either lost them all, or never
 sent a step. Only the time and the reason of its death can tell which, and in doubt its results count as expired.

@@ -252,3 +252,13 @@ export async function fetchHistory(signal) {
   if (!response.ok) throw errorOf(response, { optional: true });
   return parseBody(response);
 }
+
+/** Fetch the node's time, which may differ from the browser's. A visitor who may not see the metrics gets the browser's. */
+export async function fetchTime(signal) {
+  try {
+    return (await fetchHistory(signal)).now_ms;
+  } catch (error) {
+    if (!error.status || isTransient(error)) throw error;
+    return Date.now();
+  }
+}

@@ -32,16 +32,16 @@ export function jobView({ page, path: [topic, group, partition, offset], signal 
     record,
   );
   let [info, details, shown, shownResult] = [null, null, null, null];
-  const button = (verb, job) => {
-    const run = () => applyAction(verb, LABELS[verb], queuePath, [job], outcome);
-    return actionButton(verb, LABELS[verb], run, outcome);
-  };
-  let buttons = null;
+  let latest = null;
+  const buttons = Object.entries(LABELS).map(([verb, label]) => {
+    const run = () => applyAction(verb, label, queuePath, [latest], outcome);
+    return [verb, actionButton(verb, label, run, outcome)];
+  });
   const reload = async () => {
     info ??= await recognise(await get(queuePath, { query: { limit: 1 }, signal }), signal);
     show(breadcrumbs, queueBreadcrumbs(info), " ", h("a", { href: queueUrl(info) }, queueTitle(info)), " /");
     const job = await get(path, { signal });
-    buttons ??= Object.keys(LABELS).map((verb) => [verb, button(verb, job)]);
+    latest = job;
     show(tools, buttons.map(([verb, element]) => appliesTo(verb, job) && element));
     // The record may be large, so it is fetched only when the job has changed.
     const version = `${job.state} ${job.attempt}`;

@@ -7,7 +7,7 @@ import { fragment, jobUrl, setParameters, withParameters } from "./location.js";
 import { resultNotice } from "./notifications.js";
 import { errorNotice, Table, viewButton } from "./parts.js";
 import { refreshNow } from "./polling.js";
-import { expiryWarning } from "./task_expiry.js";
+import { describeRefusals } from "./task_refusals.js";
 
 const PAGE = 25;
 const FILTERED_PAGE = 200;
@@ -107,12 +107,12 @@ export const appliesTo = (verb, job) => ACTIONS[verb].states.includes(job.state)
 export const actionButton = (verb, label, run, outcome) =>
   action(label, run, { kind: ACTIONS[verb].consequence ? "danger" : "", where: outcome });
 
-/** Resolve to whether to redrive dead jobs. Without a `prompt`, ask only if workflows among them would run their steps again. */
+/** Resolve to whether to redrive dead jobs. Without a `prompt`, ask only if the workers would refuse workflows among them. */
 export async function confirmRedrive(path, jobs, prompt = null) {
-  const warning = await expiryWarning(path, jobs.map((job) => ({ task: taskField(job), ...job })));
-  if (!warning && !prompt) return true;
+  const details = await describeRefusals(path, jobs.map((job) => ({ task: taskField(job), ...job })));
+  if (!details.length && !prompt) return true;
   const question = prompt?.question ?? `Redrive ${plural(jobs.length, "job")}?`;
-  return askToConfirm(question, [prompt?.consequence, warning].filter(Boolean).join(" "), "Redrive");
+  return askToConfirm(question, prompt?.consequence ?? "A workflow that is refused is dead again.", "Redrive", { details });
 }
 
 /**

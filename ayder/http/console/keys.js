@@ -1,8 +1,8 @@
 // KV store views: namespaces, their keys, and an editor that uses compare-and-set.
 
 import { action, askToConfirm, form, sheet } from "./actions.js";
-import { ApiError, get, InputError, write } from "./api.js";
-import { bytes, count, dateTime, duration, h, keyText, plural, show } from "./dom.js";
+import { ApiError, fetchTime, get, InputError, write } from "./api.js";
+import { bytes, count, dateTime, h, keyText, plural, show } from "./dom.js";
 import { EditForm } from "./edit_form.js";
 import { field, fieldRow, NumberField, TextAreaField, TextField } from "./fields.js";
 import { setParameters } from "./location.js";
@@ -15,6 +15,7 @@ const PAGE = 100;
 const PREVIEW = 200;
 const SCAN_PAGE = 1000;
 const MAX_SCANNED = 10_000;
+const MAX_LOG_LAG_MS = 10_250; // as in kv/expiry_loop.py
 const FIRST_PAGE = { after: null, after_b64: null };
 
 export const keysView = (route) => [namespacesView, namespaceView, keyView][Math.min(route.path.length, 2)](route);
@@ -174,16 +175,23 @@ const breadcrumbs = (...names) =>
   );
 
 // -- one key -----------------------------------------------------------------------------------------------------------
-/** Return a key's `content`, its `value` as text or null, its `version`, and `remainingMs`, which is 0 without a TTL. */
+/** Return a key's `content`, its `value` as text or null, its `version`, any `expiry`, and the `logTime` of the read. */
 async function readEntry(namespace, key, signal) {
   // A key sorts first among the keys that it prefixes, so one listing returns its value, version and expiry atomically.
-  const { items, log_time_ms: now } = await get(["kv", namespace], { query: { prefix: key, limit: 1, values: 1 }, signal });
+  const { items, log_time_ms: logTime } = await get(["kv", namespace], { query: { prefix: key, limit: 1, values: 1 }, signal });
   if (items[0]?.key !== key) {
     throw new ApiError(404, { message: "this key does not exist; it may have expired or been deleted", outcome: "not_applied" });
   }
   const [{ value, cas: version, expires_at_ms: expiry }] = items;
   const content = fromBase64(value);
-  return { content, value: exactTextOf(content), version, remainingMs: expiry ? Math.max(1, expiry - now) : 0 };
+  return { content, value: exactTextOf(content), version, expiry, logTime };
+}
+
+/** Return the TTL that keeps an entry's expiry. The time of an idle log lags, and a node's own clock may be wrong. */
+async function remainingMs({ expiry, logTime }) {
+  if (!expiry) return 0;
+  const lag = Math.min(Math.max((await fetchTime()) - logTime, 0), MAX_LOG_LAG_MS);
+  return Math.max(1, expiry - logTime - lag);
 }
 
 function keyView({ page, path: [namespace, key], signal }) {
@@ -210,7 +218,7 @@ function keyView({ page, path: [namespace, key], signal }) {
       properties([
         ["Version", count(shown.version)],
         ["Size", bytes(shown.content.length)],
-        ["Expires", shown.remainingMs ? `in ${duration(shown.remainingMs)}` : "never"],
+        ["Expires", shown.expiry ? dateTime(shown.expiry) : "never"],
       ]),
     );
     show(binary, shown.value === null && valueView(null, shown.content));
@@ -230,7 +238,7 @@ function keyEditor(namespace, key, read) {
     save: async (changes, current) => {
       const text = changes.value ?? current.value;
       if (text === null) throw new InputError("the value is now binary, which this form cannot save");
-      await put(namespace, key, text, current.version, changes.ttl ?? current.remainingMs);
+      await put(namespace, key, text, current.version, changes.ttl ?? (await remainingMs(current)));
       return `${keyText(key)} was saved.`;
     },
   });

@@ -1,6 +1,6 @@
 // The forms that change a queue's settings, limits and filter.
 
-import { sheet } from "./actions.js";
+import { askToConfirm, sheet } from "./actions.js";
 import { get, write } from "./api.js";
 import { EditForm } from "./edit_form.js";
 import { ChoiceField, fieldRow, NumberField, SecondsListField, TextField, withoutNulls } from "./fields.js";
@@ -31,10 +31,11 @@ export function queueSettings(queue) {
 }
 
 /** `valuesOf` picks the form's values from the queue's description. */
-function queueForm({ path, signal }, title, { fields, valuesOf, save }) {
+function queueForm({ path, signal }, title, { fields, valuesOf, confirm, save }) {
   const editor = new EditForm(fieldRow(Object.values(fields)), `Save ${title.toLowerCase()}`, {
     fields,
     read: async () => valuesOf(await get(path, { query: { limit: 1 }, signal })),
+    confirm,
     save: async (changes, current) => {
       await save(changes, current);
       return `${title} saved.`;
@@ -101,5 +102,10 @@ function filterForm(queue) {
   };
   fields.header.isConverted = true; // the node removes spaces
   const save = (changes, current) => write("PUT", [...queue.path, "filter"], { body: withoutNulls({ ...current, ...changes }) });
-  return queueForm(queue, "Filter", { fields, valuesOf: (info) => info.filter ?? {}, save });
+  const confirm = (changes) => {
+    if (Object.values(changes).every((condition) => condition === null)) return true;
+    const consequence = "This queue will skip the records that do not match, including those that it has not read yet.";
+    return askToConfirm(`Filter ${queue.title}?`, consequence, "Save filter");
+  };
+  return queueForm(queue, "Filter", { fields, valuesOf: (info) => info.filter ?? {}, confirm, save });
 }

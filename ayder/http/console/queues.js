@@ -114,8 +114,8 @@ async function queueView({ page, path: [topic, group], query, signal }) {
   members.element.hidden = true;
   settings.refresh(info);
   page.append(h("p.breadcrumbs", {}, queueBreadcrumbs(info)), h("div.title", {}, h("h1", {}, queue.title), pausing), outcome);
-  page.append(head, attempts, tab, backlog.element, workers.element, members.element, ...settings.elements);
-  page.append(purgeSection(queue), deleteSection(queue));
+  page.append(head, attempts, tab, backlog.element, workers.element, members.element, h("h2", {}, "Configuration"));
+  page.append(...settings.elements, purgeSection(queue), deleteSection(queue));
 
   let [jobs, letters] = [null, null];
   poll(2000, signal, async () => {

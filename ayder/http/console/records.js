@@ -9,7 +9,7 @@ import { notify, warn } from "./notifications.js";
 import { errorNotice, properties } from "./parts.js";
 import { poll, untilLoaded } from "./polling.js";
 import { MergedRecords, Tail } from "./reading.js";
-import { decodedValue, storedBytes } from "./schema_values.js";
+import { decodedValue, deletionKind, storedBytes } from "./schema_values.js";
 import { fromBase64, indented, textOf, unescaped, valueView } from "./values.js";
 
 const ROWS = 50;
@@ -288,7 +288,8 @@ function keyOf({ key, key_b64: encoded }) {
 /** Create an expandable row for a record. Its details are rendered when it is first expanded. */
 function row(message, kind = "") {
   const text = valueText(message);
-  const preview = text === null ? h("em", {}, plural(storedBytes(message).length, "byte")) : unescaped(text).slice(0, PREVIEW);
+  const note = text === null ? plural(storedBytes(message).length, "byte") : deletionKind(message);
+  const preview = note ? h("em", {}, note) : unescaped(text).slice(0, PREVIEW);
   const line = h(
     "summary",
     {},
@@ -308,11 +309,12 @@ function row(message, kind = "") {
   return element;
 }
 
-const isStoredAsOtherJson = ({ value }, json) => /^\s*[{["]/.test(value ?? "") && indented(value) !== indented(json);
+const isStoredAsJson = ({ value }) => /^\s*[{["]/.test(value ?? "");
 const storedValue = ({ value }) => h("details", {}, h("summary", {}, "As stored"), valueView(value));
 
 export function recordDetails(message, text = valueText(message)) {
   const [content, decoded] = [storedBytes(message), decodedValue(message)];
+  const isConverted = decoded?.json && (message.value === undefined || indented(message.value) !== indented(decoded.json));
   const saveValue = () => saveFile(`${message.partition}-${message.offset}.bin`, [content]);
   const headers = Object.entries(message.headers ?? {});
   const copy = h("button.plain", { type: "button", onclick: () => navigator.clipboard?.writeText(text) }, "Copy value");
@@ -329,8 +331,8 @@ export function recordDetails(message, text = valueText(message)) {
     ]),
     decoded?.error && h("div.notice.forbidden", {}, h("strong", {}, "Not decoded: "), decoded.error),
     valueView(text, content),
-    decoded?.json && isStoredAsOtherJson(message, decoded.json) && storedValue(message),
+    isConverted && isStoredAsJson(message) && storedValue(message),
     text !== null && navigator.clipboard ? copy : null,
-    h("button.plain", { type: "button", onclick: saveValue }, decoded?.json ? "Save encoded value" : "Save value"),
+    h("button.plain", { type: "button", onclick: saveValue }, isConverted ? "Save encoded value" : "Save value"),
   );
 }

@@ -1,7 +1,7 @@
 // Retention fields, and the form that sets a topic's retention after saying how much it would delete.
 
 import { askToConfirm } from "./actions.js";
-import { fetchHistory, write } from "./api.js";
+import { fetchTime, write } from "./api.js";
 import { bytes, count, duration, h, plural, sum } from "./dom.js";
 import { EditForm } from "./edit_form.js";
 import { fieldRow, NumberField, SwitchField } from "./fields.js";
@@ -87,7 +87,7 @@ const recordCount = (partition) => partition.high_watermark - partition.log_star
 async function describeLoss(topic, partitions, signal) {
   const filled = partitions.filter(recordCount);
   const total = sum(filled, recordCount);
-  const now = (await fetchHistory(signal)).now_ms; // the browser's clock may differ from the node's
+  const now = await fetchTime(signal);
   const lostShare = async (partition) => {
     const { ttl_ms: age, max_bytes: size } = partition.retention;
     const start = age ? await offsetAtTime(topic, partition, Math.max(0, now - age), signal) : partition.log_start_offset;

@@ -54,7 +54,10 @@ export function scheduleSheet(signal) {
     return askToConfirm(`Replace ${name.value}?`, `${existing} This changes only its ${labels.join(" and ")}.`, "Replace");
   };
   const save = async (changes, current) => {
-    const done = await write("PUT", ["schedules", name.value], { body: await definitionWith(changes, current?.stored ?? {}) });
+    // The stored value could mean something else in another topic's encoding.
+    const moved = "topic" in changes && current?.hasText && { value: current.value };
+    const body = await definitionWith({ ...moved, ...changes }, current?.stored ?? {});
+    const done = await write("PUT", ["schedules", name.value], { body });
     element.open = false;
     return `${done.schedule} was saved. It ${done.paused ? "is paused" : `next fires at ${timeText(done.next_at_ms)}`}.`;
   };
@@ -74,7 +77,8 @@ async function readSchedule(name, signal) {
   if (info) await decodeMessages(info, [stored], signal);
   const { topic, key, priority, cron, time_zone: zone, every_ms: every } = stored;
   const timing = cron ? { cron, time_zone: zone } : { every_ms: every };
-  return { stored, topic, key: key || null, priority, timing, value: decodedValue(stored)?.json ?? stored.value ?? "" };
+  const text = decodedValue(stored)?.json ?? stored.value;
+  return { stored, topic, key: key || null, priority, timing, value: text ?? "", hasText: text !== undefined };
 }
 
 /** Return the body that makes these changes to a stored schedule, and keeps the rest of it. */

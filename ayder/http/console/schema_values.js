@@ -14,6 +14,13 @@ const needsEncoding = ({ schema }) => Boolean(schema) && !(schema.encoding === "
 
 const isTombstone = (headers) => "ayder-tombstone" in (headers ?? {});
 
+/** Return "erased" or "tombstone" for a record that has no value for that reason, and otherwise null. */
+export function deletionKind({ headers, value, value_b64: encoded }) {
+  if (value || encoded) return null;
+  if ("ayder-erased" in (headers ?? {})) return "erased";
+  return isTombstone(headers) ? "tombstone" : null;
+}
+
 /** Return `{json}` or `{error}` for a message that `decodeMessages` has tried to decode, and otherwise undefined. */
 export const decodedValue = (message) => results.get(message);
 
@@ -43,7 +50,7 @@ export async function decodeMessages(info, messages, signal) {
 /** Return the topic that decodes a message, or null. An old dead letter has no `ayder-first-written`, and needs its origin. */
 function schemaTopic(info, message) {
   const headers = message.headers ?? {};
-  if (("ayder-erased" in headers || isTombstone(headers)) && !message.value && !message.value_b64) return null;
+  if (deletionKind(message)) return null;
   if (info.schema || info.had_schema || "ayder-first-written" in headers) return info.topic;
   if (/^\s*\{\s*"/.test(message.value ?? "")) return null;
   const mayHaveSchemaId = message.value?.startsWith("\0") || /^A[A-P]/.test(message.value_b64 ?? "");

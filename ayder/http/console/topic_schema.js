@@ -1,5 +1,6 @@
 // Form that sets the schema, version and encoding used to validate a topic's values.
 
+import { askToConfirm } from "./actions.js";
 import { get, nullIfForbidden, write } from "./api.js";
 import { h, show } from "./dom.js";
 import { EditForm } from "./edit_form.js";
@@ -21,6 +22,16 @@ const FRAMINGS = [
 
 const valuesOf = ({ schema }) => ({ name: null, version: null, encoding: null, framing: "none", ...schema });
 
+/** Ask before a change that affects how the values of running producers are read. */
+function confirmFormat(topic, changes, current) {
+  const keepsSchema = current.name && changes.name !== null;
+  if (!keepsSchema || !("encoding" in changes || "framing" in changes)) return true;
+  const consequence =
+    "Its producers and schedules must switch too. Otherwise their values are rejected, or an Avro decimal in JSON is read as " +
+    "another number. Existing records keep their meaning.";
+  return askToConfirm(`Change the format of ${topic}?`, consequence, "Set schema");
+}
+
 export function schemaForm(topic, signal) {
   const fields = {
     name: new ChoiceField("Validate with", [["", "none (accept any value)"]]),
@@ -41,6 +52,7 @@ export function schemaForm(topic, signal) {
   const editor = new EditForm([h("h2", {}, "Schema"), hint, problem, fieldRow(Object.values(fields))], "Set schema", {
     fields,
     read: async () => valuesOf(await topic.read()),
+    confirm: (changes, current) => confirmFormat(topic.name, changes, current),
     save: async (changes, current) => {
       const body = withoutNulls({ ...current, ...changes });
       if (body.name) {

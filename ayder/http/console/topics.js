@@ -142,6 +142,7 @@ function summary(info) {
       "Schema",
       h("a", { href: `#/schemas/${encodeURIComponent(info.schema.name)}` }, info.schema.name),
       info.schema.version ? ` version ${info.schema.version}` : "",
+      ` · ${info.schema.encoding}`,
     ],
     info.epoch && ["Epoch", info.epoch],
   ]);

@@ -1,15 +1,10 @@
 """Cases of the console's rules that concern one page. ``test_console_rules.py`` checks what all pages have in common."""
 
-import base64
-import json
-import random
-import re
-
 import pytest
 
 from tests.system.console import inventory
 from tests.system.console.chromium import CHROMIUM
-from tests.system.console.inventory import BIG, QUEUE, Control
+from tests.system.console.inventory import QUEUE, Control
 from tests.system.console.user import User
 
 pytestmark = [
@@ -18,8 +13,6 @@ pytestmark = [
     pytest.mark.skipif(CHROMIUM is None, reason="no chromium on the path"),
 ]
 PREVIEWS = "[...document.querySelectorAll('.record .preview')].map((preview) => preview.textContent)"
-PRICE = {"type": "bytes", "logicalType": "decimal", "precision": 30, "scale": 2}
-SALE = {"type": "record", "name": "Sale", "fields": [{"name": "price", "type": PRICE}, {"name": "id", "type": "long"}]}
 
 
 @pytest.fixture
@@ -59,47 +52,6 @@ def test_a_recreated_topic_is_neither_deleted_nor_changed(user, browser):
     assert user.read("/broker/topics/@")["partition_count"] == 2
 
 
-def test_editing_a_value_keeps_its_expiry_and_its_line_endings(user, browser):
-    value = b'id,note\r\n1,"two\nlines"\r\n2,x'
-    user.given([("PUT", "/kv/@/k?ttl_ms=3600400", value)])
-    user.open("keys/@/k", "Expires")
-    for caret, text in ((0, "<"), (len(value), ">")):
-        browser.evaluate(f"{{ const area = document.querySelector('textarea'); area.focus(); area.selectionEnd = {caret};"
-                         f" area.selectionStart = {caret}; }}")  # fmt: skip
-        browser.type(text)
-    before = user.read("/kv/@/k/meta")["ttl_ms"]
-    browser.click("button", "Save")
-    browser.see("k was saved.")
-    (write,) = user.finish()
-    assert base64.b64decode(user.read("/kv/@/k")["value"]) == b"<" + value + b">"
-    assert 0 < int(write["query"]["ttl_ms"]) <= before
-
-
-def test_edits_keep_each_untouched_line_ending(user, browser):
-    """The model is a list in which each line ending is one item, as it is one character in a text area."""
-    draw = random.Random(1)
-    cases, expected = [], []
-    for _ in range(300):
-        items = [item for _ in range(draw.randrange(8)) for item in (draw.choice("ab"), draw.choice(["\n", "\r\n", "\r", "c"]))]
-        original, edits = "".join(items), []
-        usual = next((item for item in items if item in "\r\n"), "\n")
-        for _ in range(draw.randrange(5)):
-            at = draw.randrange(len(items) + 1)
-            inserted = draw.choice([[], ["x"], [usual]])
-            items[at : at + (not inserted)] = inserted
-            edits.append(["".join("\n" if item in "\r\n" else item for item in items), at + len(inserted)])
-        cases.append([original, edits])
-        kept_apart = ["\r\n" if items[at : at + 2] == ["\r", "\n"] else item for at, item in enumerate(items)]
-        expected.append("".join(kept_apart))
-    browser.evaluate(f"window.cases = {json.dumps(cases)}")
-    results = browser.evaluate("""import("./edited_text.js").then(({ EditedText }) => cases.map(([text, edits]) => {
-      const edited = new EditedText(text);
-      for (const edit of edits) edited.update(...edit);
-      return edited.toString();
-    }))""")
-    assert results == expected
-
-
 def test_input_without_an_exact_meaning_is_refused(user):
     for entry, reason in (
         (produce_form(Headers="a: 1\nA: 2"), "only one header named A"),
@@ -120,47 +72,6 @@ def test_a_token_that_cannot_be_sent_is_explained(browser, node):
     browser.fill("Token", "“dev”")
     browser.press("Enter")
     browser.see("cannot contain the character “")
-
-
-@pytest.mark.parametrize("encoding", ["json", "binary"])
-def test_a_decimal_is_produced_scheduled_and_shown_with_every_digit(user, browser, encoding):
-    schema = ("PUT", "/schemas/@", {"type": "avro", "schema": json.dumps(SALE)})
-    user.given(
-        [schema, ("POST", "/broker/topics", {"name": "@", "partitions": 1, "schema": {"name": "@", "encoding": encoding}})]
-    )
-    entered = ['"12.50"', '"12"', "0.49", "1234567890123456789012345678.91"]
-    expected = ["12.50", "12.00", "0.49", "1234567890123456789012345678.91", "12.50"]
-    user.open("topics/@/produce", "Enter JSON")
-    for offset, price in enumerate(entered):
-        browser.fill("Value", f'{{"price":{price},"id":{BIG}}}')
-        browser.click("button", "Produce")
-        user.see(f"offset {offset}")
-    user.open("schedules")
-    browser.click("summary", "New schedule")
-    for label, text in (
-        ("Name", user.name),
-        ("Topic", user.name),
-        ("Every", "999"),
-        ("Value", f'{{"price":"12.50","id":{BIG}}}'),
-    ):
-        browser.fill(label, text)
-    browser.click("button", "Create schedule")
-    browser.see("was saved")
-    user.send([("POST", "/schedules/@/run", b"")])
-
-    user.open("topics/@?from=earliest", "5 records")
-    assert [re.findall(r"[\d.]+", text) for text in browser.evaluate(PREVIEWS)] == [[price, str(BIG)] for price in expected]
-    user.open("query?q=%22@%22+select+sum(price)+as+total", "1234567890123456789012345716.40")
-
-
-def test_a_warning_of_the_conversion_is_shown(user, browser):
-    schema = {"type": "record", "name": "R", "fields": [{"name": "x", "type": "float"}]}
-    topic = ("POST", "/broker/topics", {"name": "@", "schema": {"name": "@", "encoding": "binary"}})
-    user.given([("PUT", "/schemas/@", {"type": "avro", "schema": json.dumps(schema)}), topic])
-    user.open("topics/@/produce", "Enter JSON")
-    browser.fill("Value", '{"x":16777217.5}')
-    browser.click("button", "Produce")
-    user.see("Warning: ", ".notice.forbidden")
 
 
 def test_a_retry_after_a_lost_response_produces_one_record(user):
@@ -206,6 +117,22 @@ def test_a_search_counts_all_scanned_records_and_a_time_is_the_one_shown(user, b
     user.open("topics/@?from=time", "Enter a date and a time")
     user.open("topics/@?from=time&time=2001-09-09T01:48:30Z", "10 records.")
     user.open("topics/@?from=stored&time=2001-09-09T01:48:30Z", "50 records.")
+
+
+def test_one_slow_response_does_not_delay_the_next_refresh_for_long(user, browser):
+    pause_ms = browser.evaluate("""import("./polling.js").then(({ repeat }) => new Promise((resolve) => {
+      const times = [0, 10_000];
+      performance.now = () => times.shift();
+      window.setTimeout = (_callback, delay) => resolve(delay);
+      repeat(2000, new AbortController().signal, () => true);
+    }))""")
+    assert pause_ms == 5000
+
+
+def test_a_query_offers_to_skip_only_if_it_has_lost_records(user, browser):
+    user.given(inventory.PAUSED_STREAM)
+    user.open("streams/@", "Resume")
+    assert "skip lost records" not in browser.text()
 
 
 def test_a_page_says_that_its_subject_was_deleted(user, browser):

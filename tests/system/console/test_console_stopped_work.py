@@ -211,9 +211,9 @@ def test_both_name_exactly_the_runs_that_have_lost_results(browser, node, app, o
 
     share_clock(browser, node)
     jobs = app.client.api("GET", f"{app.queue.path}/jobs", parameters={"state": "dead"}).json()["jobs"]
-    call = f"expiry.findExpired({json.dumps(app.queue.path.split('/')[1:])}, {json.dumps(jobs)})"
-    in_console = browser.evaluate(f"import('./task_expiry.js').then((expiry) => {call})")
-    assert [f"default:0:{job['offset']}" for job in in_console] == expired
+    call = f"refusals.findRefused({json.dumps(app.queue.path.split('/')[1:])}, {json.dumps(jobs)})"
+    in_console = browser.evaluate(f"import('./task_refusals.js').then((refusals) => {call})")
+    assert [f"default:0:{job['offset']}" for job in in_console["expired"]] == expired
     assert json.loads(command("redrive", "--skip-expired", "-o", "json")[1]) == {"redriven": 5, "expired": expired}
 
 
@@ -262,6 +262,7 @@ def test_the_console_asks_before_it_redrives_an_expired_run(browser, node, app, 
     browser.see(app.name)
     browser.click(selector, "Redrive")
     browser.see("have expired, so workers refuse to run their steps again: order (0 : 0).")
+    browser.see(f"ayder tasks redrive {app.name} {old_and_new[0]} --yes")
     browser.click("dialog button", "Cancel")
     browser.until("!document.querySelector('dialog')")
     assert len(list(app.queue.list_jobs("dead"))) == 2
@@ -269,3 +270,44 @@ def test_the_console_asks_before_it_redrives_an_expired_run(browser, node, app, 
     browser.click(selector, "Redrive")
     browser.click("dialog button", "Redrive")
     browser.see("sent back to the queue")
+
+
+@needs_chromium
+@pytest.mark.parametrize("task", ["cautious", "around"])
+def test_the_console_gives_the_command_that_forces_a_refused_redrive(browser, node, app, orders, redrive, task):
+    """The first dialog has the objection from a head. Once the job is dead again, its reason has it."""
+
+    def ship_or_refund():
+        try:
+            orders.run("paid")
+        except TaskFailed:
+            refund.enqueue().get()
+            raise
+
+    refund = app.tasks.task(lambda: None, name="refund")
+    cautious = app.tasks.workflow(ship_or_refund, name="cautious")
+    around = app.tasks.workflow(lambda: cautious.enqueue().get(), name="around")
+    app.tasks.deploy()
+    {"cautious": cautious, "around": around}[task].enqueue()
+    drain(app.tasks)
+    orders.is_down = False
+    share_clock(browser, node)
+
+    def ask():
+        (job,) = app.queue.list_jobs("dead")
+        go(browser, f"#/queues/{app.queue.topic}/workers/{job.partition}/{job.offset}")
+        browser.see(f"Job {job.partition} : {job.offset}")
+        browser.click(".title button", "Redrive")
+        browser.until("document.querySelector('dialog')?.innerText.includes('compensates=False')")
+        return browser.evaluate("document.querySelector('dialog pre').textContent").split()
+
+    ask()
+    browser.click("dialog button", "Redrive")
+    browser.see("sent back to the queue")
+    drain(app.tasks)
+
+    words = ask()
+    browser.click("dialog button", "Cancel")
+    assert words[:4] == ["ayder", "tasks", "redrive", app.name]
+    assert redrive(*words[4:])[0] == 0
+    assert list(app.queue.list_jobs("dead")) == []

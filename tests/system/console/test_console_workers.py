@@ -81,6 +81,7 @@ def test_limits_and_a_filter_are_set_and_shown(browser, node, tmp_path):
     browser.click("summary", "Filter")
     fill("Key prefix", "eu.")
     browser.click("button", "Save filter")
+    browser.click("dialog button", "Save filter")
     browser.see("Key prefix filter\neu.")
     node.call("POST", f"{queue}/receive?lease_ms=600000")
     browser.see("1 reached")
