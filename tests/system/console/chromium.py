@@ -209,11 +209,12 @@ class Browser:
         self.type(text)
 
     def choose(self, label: str, value: str) -> None:
-        """Select an option, by its value, in the drop-down list with this label."""
+        """Select an option, by its value, in the drop-down list with this label, once the list has it."""
         self.until(
             "(() => { const list = [...document.querySelectorAll('label')]"
             f".find((label) => label.checkVisibility() && label.innerText.startsWith({json.dumps(label)}))?.control;"
-            f" if (!list) return false; list.value = {json.dumps(value)};"
+            f" const option = [...list?.options ?? []].find((option) => option.value === {json.dumps(value)});"
+            " if (!option) return false; list.value = option.value;"
             " return list.dispatchEvent(new Event('change', {bubbles: true})); })()"
         )
 

@@ -203,9 +203,7 @@ def test_schema_validation_can_be_turned_on_and_off(browser: Browser, node: Node
         ("seat", "Values are now validated against seat.", 422),
         ("", "Schema validation is off.", 200),
     ):
-        browser.until("!!document.querySelector('main select')")
-        choose = f"one.value = '{name}'; one.dispatchEvent(new Event('change'))"
-        browser.evaluate(f"(() => {{ const one = document.querySelector('main select'); {choose}; }})()")
+        browser.choose("Validate with", name)
         browser.click("button", "Set schema")
         browser.see(expected)
         try:
