@@ -137,7 +137,7 @@ def test_a_query_offers_to_skip_only_if_it_has_lost_records(user, browser):
 
 def test_a_page_says_that_its_subject_was_deleted(user, browser):
     user.given(inventory.WAITING)
-    user.open("queues/@/@", "0 : 1")
+    user.open("queues/@/@", "Backlog by partition")  # it loads last
     browser.evaluate("scrollTo(0, document.body.scrollHeight)")
     user.send([("DELETE", "/broker/topics/@", None)])
     user.sees_in_window(".outdated", "has not been updated since")
