@@ -101,7 +101,7 @@ def test_a_schedule_keeps_its_value_in_a_topic_with_another_encoding(user, brows
     browser.fill("Topic", user.name)
     user.press(control)
     user.confirm("changes only its topic")
-    browser.see("was saved")
+    assert len(user.finish()) == 1
     user.send([("POST", "/schedules/@/run", b"")])
     user.open("topics/@", "1 record")
     assert browser.evaluate(PREVIEWS) == [sale("12.50")]
