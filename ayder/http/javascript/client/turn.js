@@ -4,7 +4,7 @@ import { Consumer } from "./consumer.js";
 import { LAST_REQUEST } from "./limits.js";
 import { MEMBER_RETRY_MS } from "./member.js";
 import { AssignmentRefused, isRejection } from "./rejections.js";
-import { pause } from "./waiting.js";
+import { pause, timeUntil } from "./waiting.js";
 
 /** The error codes that show that workers have taken over the topic, or that the cluster was restored. */
 const OUTDATED_COMMITS = ["queue_busy", "offset_out_of_range"];
@@ -18,6 +18,7 @@ export class Turn extends Consumer {
   /** Whether the turn has ended with a release of its partitions. */
   hasReleased = false;
   #consumerSignal;
+  #callStartedAt = Infinity;
 
   constructor(policy, options, member, assignment) {
     super(policy, { ...options, signal: assignment.signal }, assignment.partitions);
@@ -53,21 +54,41 @@ export class Turn extends Consumer {
     }
   }
 
-  handle(entries) {
-    return this.withinHandlerTimeout(() => super.handle(entries));
+  /** One timer serves all these calls, because a timer for each would cost more than a quick handler. */
+  handleDueRecords() {
+    return this.#watchCalls(() => super.handleDueRecords());
   }
 
-  /** Wait for `action()`. If it takes too long, and another member can take over, commit and leave the group meanwhile. */
-  async withinHandlerTimeout(action) {
+  handle(entries) {
+    this.#callStartedAt = performance.now();
+    return super.handle(entries);
+  }
+
+  finish(entries, output = undefined) {
+    this.#callStartedAt = Infinity;
+    super.finish(entries, output);
+  }
+
+  /** Wait for `action()`, which has the time of one call of the handler. */
+  withinHandlerTimeout(action) {
+    this.#callStartedAt = performance.now();
+    return this.#watchCalls(action);
+  }
+
+  /** Wait for `action()`. If a call takes too long, and another member can take over, commit and leave the group meanwhile. */
+  async #watchCalls(action) {
+    const { handlerTimeoutMs } = this.options;
     let leaving;
-    const timeOut = () => {
-      if (this.member.hasPeers) leaving = this.#giveUpPartitions();
-      else timer = setTimeout(timeOut, MEMBER_RETRY_MS);
+    const check = () => {
+      const remainingMs = Math.min(timeUntil(this.#callStartedAt + handlerTimeoutMs), handlerTimeoutMs);
+      if (remainingMs === 0 && this.member.hasPeers) leaving = this.#giveUpPartitions();
+      else timer = setTimeout(check, remainingMs || MEMBER_RETRY_MS);
     };
-    let timer = setTimeout(timeOut, this.options.handlerTimeoutMs);
+    let timer = setTimeout(check, handlerTimeoutMs);
     try {
       await action();
     } finally {
+      this.#callStartedAt = Infinity;
       clearTimeout(timer);
       if (leaving) await leaving;
     }
@@ -75,6 +96,7 @@ export class Turn extends Consumer {
 
   async #giveUpPartitions() {
     this.policy.warn("the handler has not returned within handlerTimeoutMs, so this consumer gives up its partitions");
+    this.stop();
     await super.commitLast();
     await this.member.leave("handler_timeout");
   }
