@@ -35,7 +35,7 @@ CHANGED = {
     "/admin/checkup": "kv",
 }
 """The same for values that this release changes. The first dead letter now takes another log entry, for an erasure's link."""
-ADDED = {"GET /streams$": "next_after"}
+ADDED = {"GET /streams$": "next_after", "/members/": "has_peers", "GET /broker/groups/shared$": "topics silent_ms"}
 """The same for fields that the newest release does not have."""
 ADDED_HEADERS = {b"ayder-release", b"ayder-feature-level"}
 REJECTED = r"unknown|=xml|=hex|partiton|ttl=5|order\?version"
