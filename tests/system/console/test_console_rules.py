@@ -3,13 +3,14 @@
 import json
 import re
 import urllib.parse
+from importlib import resources
 
 import pytest
 
+from ayder.http import console
 from ayder.http.handlers.admin.console import FILES
 from tests.system.console.chromium import CHROMIUM
 from tests.system.console.inventory import BIG, CLUSTER_BUTTON, CONTROLS, EVERYTHING, PAGES, READING_BUTTONS, STATIC_PAGES, TEXT
-from tests.system.console.test_console_files import FOLDER
 from tests.system.console.user import User
 
 pytestmark = [
@@ -18,7 +19,7 @@ pytestmark = [
     pytest.mark.xdist_group("console rules"),
     pytest.mark.skipif(CHROMIUM is None, reason="no chromium on the path"),
 ]
-SCRIPTS = {name: (FOLDER / name).read_text() for name in FILES if name.endswith(".js")}
+SCRIPTS = {name: (resources.files(console) / name).read_text() for name in FILES if name.endswith(".js")}
 
 
 @pytest.fixture
