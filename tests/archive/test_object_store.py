@@ -107,7 +107,7 @@ async def test_a_node_is_restored_from_a_bucket(service: str, tmp_path: Path) ->
     )
     assert found.damages == []
     async with node_on_disk(tmp_path / "b") as client:
-        assert await everything(client) == source
+        assert await everything(client) == source.in_new_cluster()
 
 
 async def test_erased_data_is_gone_from_a_bucket(service: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:

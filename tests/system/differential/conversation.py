@@ -162,6 +162,10 @@ POST /ha/membership/promote {"node_ids":["node-1"]}
 GET /metrics/history
 GET /admin/checkup
 GET /admin/sealed/status
+PUT /schemas/word {"type":"avro","schema":"\"string\""}
+POST /broker/topics {"name":"words"}
+PUT /broker/topics/words/schema {"name":"word"}
+POST /broker/topics/words/encode-batch {"values_b64":["InRlYSI="]}
 POST /admin/sealed/gc
 POST /admin/sealed/release
 POST /admin/compact

@@ -38,6 +38,7 @@ CHANGED = {
 ADDED = {"GET /streams$": "next_after", "/members/": "has_peers", "GET /broker/groups/shared$": "topics silent_ms"}
 """The same for fields that the newest release does not have."""
 ADDED_HEADERS = {b"ayder-release", b"ayder-feature-level"}
+NEW_ROUTES = "/encode-batch"
 REJECTED = r"unknown|=xml|=hex|partiton|ttl=5|order\?version"
 """Matches the requests that now get 400, where the newest release ignored a part, or rejected it with a warning as well."""
 
@@ -82,6 +83,8 @@ def test_the_responses_equal_those_of_the_newest_release(exchanges, tmp_path):
     for expected, actual in zip(released, exchanges, strict=True):
         if re.search(REJECTED, actual.request):
             assert actual.status == 400, actual
+        elif re.search(NEW_ROUTES, actual.request):
+            assert expected.status == 404, expected
         elif comparable(expected) != comparable(actual):
             reports.append(f"release: {comparable(expected)}\n   main: {comparable(actual)}")
     if reports:
