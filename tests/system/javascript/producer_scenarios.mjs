@@ -166,7 +166,8 @@ export async function aTransactionCannotAcknowledgeAJobWhoseOutputIsRejected() {
   async function handle({ receipt }) {
     stop.abort();
     client.producer(output).send(0, BAD);
-    await api("POST", "/broker/transaction", { operations: [{ ack: { topic, group: "g", receipts: [receipt] } }] }).catch(() => {});
+    const operations = [{ ack: { topic, group: "g", receipts: [receipt] } }];
+    await api("POST", "/broker/transaction", { operations }).catch(() => {});
   }
   await work(handle, { backoffMs: [NEVER_MS] });
   assert.equal((await jobs()).length, 1);

@@ -116,7 +116,8 @@ export async function aMemberMergesItsPartitionsByTimestamp() {
     const name = `${topic}.${partitions}`;
     await create(name, partitions + 1);
     const skewed = [...range(partitions), ...Array(partitions).fill(1)];
-    const lines = range(120).map((value) => JSON.stringify({ value: `${value}`, partition: draw(skewed), timestamp_ms: now + value }));
+    const line = (value) => JSON.stringify({ value: `${value}`, partition: draw(skewed), timestamp_ms: now + value });
+    const lines = range(120).map(line);
     await client.request("POST", `/broker/topics/${name}/produce-ndjson?format=records`, { body: lines.join("\n") });
 
     const seen = [];

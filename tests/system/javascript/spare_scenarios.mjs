@@ -93,7 +93,7 @@ export async function oneSlotKeepsEachPartitionInOrderWhileItReleasesJobs() {
     return pass();
   });
   let state = 1;
-  const endings = [fireTimer, () => passTime(HOLD_MS), () => void client.request("POST", `${queue}/hold`, { body: { for_ms: 1 } })];
+  const endings = [fireTimer, () => passTime(HOLD_MS), () => void api("POST", `${queue}/hold`, { for_ms: 1 })];
   const offsets = [[], [], []];
   function handle({ partition, offset, attempt }) {
     offsets[partition].push(attempt === 1 && Number(offset));

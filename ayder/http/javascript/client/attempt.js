@@ -4,12 +4,10 @@ import { AyderError, PermanentError, describe, withCauses } from "./errors.js";
 import { Output } from "./output.js";
 import { StoredRecord } from "./records.js";
 
-/** @import * as api from "../ayder.d.ts" */
-
 /** The time that a handler gets to end after its timeout, so that it does not run alongside the job's retry. */
 const HANDLER_CLEANUP_MS = 2000;
 
-/** @implements {api.Job} */
+/** What a handler gets. ayder.d.ts describes it. */
 class Job extends StoredRecord {
   /** An `AbortSignal` costs more than the rest of a short job, so it is made when it is read. It is enumerable like a field. */
   static #SIGNAL = {

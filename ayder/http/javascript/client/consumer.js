@@ -6,7 +6,7 @@ import { describeWithCauses } from "./errors.js";
 import { FIRST_BACKOFF_MS, LAST_REQUEST } from "./limits.js";
 import { TimestampMerge } from "./merge.js";
 import { Output, OutputQueue } from "./output.js";
-import { StoredRecord, checkedPage, isErased } from "./records.js";
+import { GroupRecord, checkedPage, isErased } from "./records.js";
 import { stringify } from "./values.js";
 import { onAbort, pause, timeUntil } from "./waiting.js";
 
@@ -25,7 +25,7 @@ const MAX_QUERY_LENGTH = 4000;
  * This class knows nothing of the group's members. `Turn` and `RetryingTurn` override the methods that are not private.
  */
 export class Consumer {
-  /** @type {string | undefined} The `member` of the records and commits. */
+  /** @type {string} The `member` of the records and commits. */
   memberId;
   hasFailed = false;
   /** An *entry* for each record that is next to be handled. The last one before a page's cursor has that cursor. */
@@ -208,9 +208,8 @@ export class Consumer {
     let previous;
     for (const message of page.messages) {
       const { topic, partition, offset } = message;
-      const record = new StoredRecord(topic, message);
+      const record = new GroupRecord(topic, message, member);
       if (skipErased && isErased(record)) continue;
-      record.member = member;
       const commit = { group: this.options.group, topic, topic_id: page.topic_ids[topic], partition, offset, member };
       const isSamePartition = previous?.commit.partition === partition && previous.commit.topic === topic;
       const name = isSamePartition ? previous.partitionName : partitionName(commit); // hashing a new string for each is slow

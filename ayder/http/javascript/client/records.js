@@ -31,6 +31,14 @@ export class StoredRecord extends Content {
   }
 }
 
+/** @implements {api.GroupRecord} */
+export class GroupRecord extends StoredRecord {
+  constructor(topic, message, member) {
+    super(topic, message);
+    this.member = member;
+  }
+}
+
 export function isErased({ value, headers }) {
   return value.length === 0 && "ayder-erased" in headers;
 }

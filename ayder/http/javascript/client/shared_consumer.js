@@ -87,10 +87,10 @@ export class SharedConsumer {
     const { topics, group, filter, start } = this.options;
     const query = { topics, group, ...filter, default_from: start, assignment: NO_ASSIGNMENT };
     const page = await this.policy.sendNow("GET", "/broker/records", { query, isWrite: false, signal, result: checkedPage });
-    warnOfUnmatched(this.policy, page);
     const call = { body: { topics, default_from: start }, isWrite: false, signal };
     await this.policy.sendNow("POST", `/broker/groups/${segment(group)}/start`, call);
     this.#hasAppliedStart = true;
+    warnOfUnmatched(this.policy, page); // only now is it certain that such a topic will be read from its first record
   }
 
   async #reportPartitions(partitions) {
