@@ -94,7 +94,7 @@ export interface ProducerOptions {
 
 export interface Producer {
   /**
-   * Add a record to the buffer. Resolves once it is stored, and rejects with `buffer_full` if 100,000 records or 64 MiB are waiting.
+   * Buffer a record. Resolves once it is stored, and rejects with `buffer_full` if 100,000 records or 64 MiB are waiting.
    * A handler need not await this: if the record is not stored, the handler's call fails.
    */
   send(value: unknown, fields?: MessageFields): Promise<void>;

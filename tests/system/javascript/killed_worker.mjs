@@ -1,12 +1,11 @@
 // A worker whose handler produces, and which is killed at a given job. Its jobs seem to take no time, so it takes spare ones.
 import { connect } from "ayder";
 
-const [topic, concurrency, fatal] = process.argv.slice(2);
+const [topic, concurrency, fatal, producerUrl] = process.argv.slice(2);
 performance.now = () => 0;
-const client = connect();
-const producer = client.producer(`${topic}.out`);
+const producer = connect({ urls: producerUrl }).producer(`${topic}.out`);
 function handle(job) {
   if (job.text() === fatal) process.kill(process.pid, "SIGKILL");
   producer.send(job.value);
 }
-await client.work(topic, "g", handle, { concurrency: Number(concurrency), leaseMs: 5000 });
+await connect().work(topic, "g", handle, { concurrency: Number(concurrency), leaseMs: 5000 });

@@ -3,7 +3,7 @@ import assert from "node:assert/strict";
 import { setImmediate } from "node:timers/promises";
 import { api, client, create, deferred, fill, range, signal, stop, throughProxy } from "./scenario_helpers.mjs";
 import { topic, until, valuesIn, warnings, wasWarned } from "./scenario_helpers.mjs";
-import { NEVER_MS, Running, commitInTransaction, members, refusal, unread } from "./sharing_helpers.mjs";
+import { NEVER_MS, Running, commitInTransaction, intercepting, members, refusal, unread } from "./sharing_helpers.mjs";
 
 const output = `${topic}.out`;
 const queue = `/broker/queue/${topic}/g`;
@@ -178,9 +178,13 @@ export async function aTransactionCannotAcknowledgeAJobWhoseOutputIsRejected() {
 export async function aConsumerGoesOnButCommitsNothingBeyondOutputThatIsOnItsWay() {
   await fill(range(3));
   const { producer, letStore } = await stalledProducer();
-  const consumer = new Running({ handle: (record) => void (record.json() === 1 && producer.send(1)), commitIntervalMs: 1 });
+  let beats = 0;
+  const via = await intercepting({ heartbeat: (pass) => ++beats && pass() });
+  const consumer = new Running({ via, handle: (record) => void (record.json() === 1 && producer.send(1)), commitIntervalMs: 1 });
   await until(() => consumer.seen.length === 3);
   const stopping = consumer.stop();
+  beats = 0;
+  await Promise.race([stopping, until(() => beats >= 3)]);
   assert.deepEqual((await unread()).slice(-2), ["1", "2"]);
   assert.equal((await members()).length, 1);
   letStore();

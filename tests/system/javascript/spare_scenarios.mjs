@@ -5,7 +5,7 @@ import { once } from "node:events";
 import { setTimeout as sleep } from "node:timers/promises";
 import { PermanentError, connect } from "ayder";
 import { PATIENT, api, client, create, deferred, fill, range, signal, stop, stopClock } from "./scenario_helpers.mjs";
-import { throughProxy, topic, until, valuesIn, warnings } from "./scenario_helpers.mjs";
+import { startProxy, throughProxy, topic, until, valuesIn, warnings } from "./scenario_helpers.mjs";
 
 const HOLD_MS = 100;
 /** By this job, a worker whose jobs take no time holds spare ones and finished ones. */
@@ -223,15 +223,37 @@ export async function finishedJobsAreAcknowledgedDuringASlowOneOnceTheirOutputIs
   assert.deepEqual(warnings, []);
 }
 
+export async function lostResponsesLoseNoSpareJob() {
+  const { fireTimer } = manualHolds();
+  const deadLetter = `${topic}.dead`;
+  await Promise.all([fill(range(2000)), create(deadLetter)]);
+  const lost = new Set();
+  const lossy = await throughProxy(async (url, pass) => {
+    const reply = await pass();
+    const kind = /release\?spare|ack\?|spare=(8|256)&/.exec(url)?.[0];
+    return kind && !lost.has(kind) ? void lost.add(kind) : reply;
+  });
+  const done = new Set();
+  async function handle(job) {
+    if (done.add(job.json()).size % 300 === 0) fireTimer();
+    if (done.size % 600 === 0) await until(() => lost.has("ack?"));
+    if (done.size === 2000) stop.abort();
+  }
+  await work(handle, { leaseMs: 5000, maxAttempts: 3, backoffMs: [], deadLetter }, lossy);
+  assert.equal(lost.size, 4);
+  assert.deepEqual([await inFlight(), await remaining(), await valuesIn(deadLetter)], [0, [], []]);
+}
+
 /** Workers are killed at different points. Only a job that was running may be dead, and each finished one has its output. */
 export async function aKillLosesNoJobAndNoOutput() {
   const COUNT = 700;
+  const slowUrl = await startProxy((_url, pass) => sleep(30).then(() => pass()));
   async function check(maxAttempts, concurrency, fatal) {
     const name = `${topic}.${maxAttempts}.${concurrency}`;
     const path = `/broker/queue/${name}/g`;
     await Promise.all([fill(range(COUNT), name), create(`${name}.out`), create(`${name}.dead`)]);
     await api("PATCH", path, { max_attempts: maxAttempts, dead_letter: `${name}.dead`, backoff_ms: [] });
-    const child = fork(new URL("killed_worker.mjs", import.meta.url), [name, concurrency, fatal], { execArgv: [] });
+    const child = fork(new URL("killed_worker.mjs", import.meta.url), [name, concurrency, fatal, slowUrl], { execArgv: [] });
     assert.deepEqual(await once(child, "exit"), [null, "SIGKILL"]);
     const { in_flight: leased } = await api("GET", path);
     assert.equal(leased > concurrency, maxAttempts >= 3, `${leased} jobs were leased`);

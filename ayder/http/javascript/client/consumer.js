@@ -17,7 +17,7 @@ const YIELD_INTERVAL_MS = 5;
 const MAX_QUERY_LENGTH = 4000;
 
 /**
- * Reads one page after another, and handles its records in the order of their timestamps, singly or in batches. A batch can span several pages.
+ * Reads one page after another, and handles the records by timestamp, singly or in batches. A batch can span several pages.
  *
  * It commits after each page, or in the background if it has an interval. It also commits after a stop or an exception.
  * A record counts as handled once producers have stored its handler's output, and that of all earlier calls.

@@ -85,8 +85,8 @@ class BufferedRecord {
  *
  * Each record belongs to an `Output`: that of its handler, or else `looseOutput`. There are two kinds of failure:
  *
- * - A *bad record*, which is found by halving its batch, fails alone. Unless its handler sees the error, that call will be repeated,
- *   so its later records are dropped.
+ * - A *bad record*, which is found by halving its batch, fails alone. Unless its handler sees the error, that call will be
+ *   repeated, so its later records are dropped.
  * - After any other, the whole buffer fails, because no record may overtake the batch. A handler sends its records again, but
  *   nothing does that for a loose one, so the producer is then *failed* for good.
  *
