@@ -213,6 +213,8 @@ class JobSends(Sends):
 
     @property
     def failure(self) -> Exception | None:
+        if not (self._newest or self.rejections):
+            return None
         for rejection in self.rejections.copy().values():
             if not rejection.is_seen:
                 return rejection.error

@@ -24,13 +24,13 @@ from ayder.client.requests.plans import Plan
 
 WORK_S = 0.02
 HOLD_S = 0.1
-MAX_SPARE = 256
+MAX_SPARE = 768
 MIN_LEASE_S = 5.0
 """Workers with shorter leases take no spare jobs, because a release could delay the renewal of a running job for too long."""
 MIN_ATTEMPTS = 3
 """A job that has lost one attempt to a kill can then still fail once."""
-_JOBS_IN_MEAN = 16
-_LONGEST_JOB_S = 10.0
+_FIRST_JOBS = 10
+"""Each epoch begins with this many jobs without spare ones, so that a worker whose jobs often fail seldom has any to release."""
 _MAX_EXPIRES_S = 366 * 86_400
 
 T = TypeVar("T")
@@ -51,14 +51,16 @@ def stopping_queue(request: Plan[T]) -> Plan[T]:
 
 
 class Lookahead:
-    """Estimates the duration of one worker's jobs. Threads share it without a lock, because a lost update does no harm.
+    """Estimates how many jobs a slot finishes in ``WORK_S``. Threads share it without a lock, because a lost update does no harm.
 
     ``lifetime_s`` returns the age at which the worker would discard a job, or 0 if it may take no spare jobs now.
     """
 
     def __init__(self, lifetime_s: Callable[[], float]) -> None:
         self._lifetime_s = lifetime_s
-        self._mean_s = WORK_S
+        self._recent_jobs = 0.0
+        """A count of finished jobs, which decays by a factor of e in each ``WORK_S`` that later jobs take."""
+        self._jobs_in_epoch = 0
         self._interruptions = 0
 
     @property
@@ -68,18 +70,21 @@ class Lookahead:
     def interrupt(self) -> None:
         """Begin an epoch, in which the number of spare jobs grows from 0 again."""
         self._interruptions += 1
-        self._mean_s = max(self._mean_s, WORK_S)
+        self._recent_jobs = 0.0
+        self._jobs_in_epoch = 0
 
     def note_job(self, seconds: float) -> None:
-        self._mean_s += (min(seconds, _LONGEST_JOB_S) - self._mean_s) / _JOBS_IN_MEAN
+        self._recent_jobs = self._recent_jobs * math.exp(-seconds / WORK_S) + 1
+        self._jobs_in_epoch += 1
 
     def parameters(self, free_slots: int) -> dict[str, object]:
         """Return the query parameters that ask for spare jobs, if any."""
-        for_each_slot = int(WORK_S / max(self._mean_s, 1e-6)) - 1
-        spare = min(for_each_slot * free_slots, MAX_SPARE)
-        if spare <= 0 or not (lifetime_s := self._lifetime_s()):
+        jobs_in_work_s = int(self._recent_jobs - 0.5)  # the newest job has not decayed yet
+        spare = min((jobs_in_work_s - 1) * free_slots, MAX_SPARE)
+        if spare <= 0 or self._jobs_in_epoch < _FIRST_JOBS or not (lifetime_s := self._lifetime_s()):
             return {}
+        low_bits = max(0, spare.bit_length() - 3)
         return {
-            "spare": 1 << (spare.bit_length() - 1),  # a power of two, so that the node's cache of parsed queries stays small
+            "spare": spare >> low_bits << low_bits,  # rounded, so that the node's cache of parsed queries sees few values
             "expires_ms": math.ceil(lifetime_s * 1000) if lifetime_s <= _MAX_EXPIRES_S else None,
         }

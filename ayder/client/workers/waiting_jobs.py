@@ -22,7 +22,7 @@ from typing import Generic
 
 from ayder.client.errors import AyderError
 from ayder.client.requests.buffered_sends import Output, growing_pauses
-from ayder.client.requests.plans import Event, Plan
+from ayder.client.requests.plans import Event, Pause, Plan
 from ayder.client.requests.session import Session
 from ayder.client.workers.acks import AckBuffer
 from ayder.client.workers.background_plan import BackgroundPlan, StartPlan
@@ -37,6 +37,8 @@ SPARE_ATTEMPTS = 2
 MAX_LINGER_S = 0.1
 """Maximum time, in seconds, for which a producer's ``linger`` delays a job's acknowledgement."""
 SETTINGS_MAX_AGE_S = 5.0
+_HEAD_START_S = 0.002
+"""Lets a slot's next receive reach the log before the acknowledgement, which the slot does not wait for."""
 
 logger = logging.getLogger("ayder.client")
 
@@ -152,6 +154,7 @@ class WaitingJobs(Generic[J]):
 
     def _run(self, jobs: dict[J, _Waiting]) -> Plan[None]:
         """Report ``jobs`` and remove them, until there are none."""
+        yield Pause(_HEAD_START_S)
         pauses = growing_pauses()
         while current := self._copy_or_end(jobs):
             finished = [job for job, waiting in current.items() if not waiting.output.is_pending]

@@ -69,9 +69,9 @@ def test_a_fault_affects_only_its_own_job(tasks, transactions, fault):
     def work(number):
         runs.append(number)
         job = current_job()
-        if number == 70 and fault == "lost lease":
+        if number == 50 and fault == "lost lease":
             job.queue.dead_letter(job.record, reason="taken")
-        return "x" * (2 << 20) if number == 70 and fault == "large result" else number
+        return "x" * (2 << 20) if number == 50 and fault == "large result" else number
 
     tasks.deploy()
     for number in range(JOBS):

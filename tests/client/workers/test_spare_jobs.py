@@ -18,7 +18,7 @@ from tests.client.spare_jobs import LEASE_S, count_every_job_as_quick
 from tests.support.waiting import wait_for
 
 JOBS = 300
-MIDDLE = 70
+MIDDLE = 50
 """The job at this offset has both finished and unstarted jobs in its batch."""
 BACKENDS = ["threads", "trio", "asyncio"]
 
@@ -64,12 +64,12 @@ def untouched_from(offset):
 
 
 @pytest.mark.parametrize(
-    ("seconds", "slots", "spare"), [(0.0, 1, MAX_SPARE), (0.001, 1, 16), (0.001, 8, 128), (0.009, 1, 1), (0.02, 8, None)]
+    ("seconds", "slots", "spare"), [(0.0, 1, MAX_SPARE), (0.001, 1, 16), (0.001, 10, 160), (0.009, 1, 1), (0.02, 8, None)]
 )
 def test_a_slot_asks_for_what_it_can_finish_in_20_ms(seconds, slots, spare):
     lookahead = Lookahead(lambda: 60.0)
     assert lookahead.parameters(slots) == {}
-    for _ in range(200):
+    for _ in range(1000):
         lookahead.note_job(seconds)
     assert lookahead.parameters(slots) == ({"spare": spare, "expires_ms": 60_000} if spare else {})
     lookahead.interrupt()
