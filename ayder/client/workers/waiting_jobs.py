@@ -7,6 +7,7 @@ The finished jobs of a batch with spare jobs (``spare_jobs.py``) always come her
 in a producer's buffer, so that the records of several jobs share a request. It waits in its slot instead in these cases:
 
 * It has fewer than ``SPARE_ATTEMPTS`` left, or the queue's settings are unknown. A kill costs every leased job an attempt.
+* It is a task that could expire before a kill has ended its lease.
 * Its queue is ordered by partition, where later jobs must not run before its outcome is known.
 * ``MAX_WAITING_JOBS`` are waiting already.
 """

@@ -96,3 +96,21 @@ def test_results_that_exceed_a_request_are_split(tasks, transactions, monkeypatc
     drain(tasks, lease=LEASE_S)
     assert max(transactions) == 4
     assert sum(transactions) == stored_results(tasks) == JOBS
+
+
+def test_a_job_that_could_expire_after_a_kill_waits_for_its_output_in_its_slot(tasks, ayder):
+    output = ayder.topic(f"{tasks.name}-output")
+    output.create(1)
+    producer = output.producer(linger=3600)
+    stored = []
+
+    @tasks.task(expires=2 * LEASE_S)
+    def forward():
+        stored.append(len(list(output.read())))
+        producer.send("done")
+
+    tasks.deploy()
+    for _ in range(3):
+        forward.enqueue()
+    drain(tasks, lease=LEASE_S)
+    assert stored == [0, 1, 2]
