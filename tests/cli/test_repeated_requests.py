@@ -139,7 +139,7 @@ CLIENT = Path(ayder.client.__file__).parent
 NOT_SENT_TWICE = {
     "receiver._ack_and_receive": "a repeated receive leases further records, as Q-2 says",
     "queue_admin.change_jobs": "tests/system/lost_responses/administration.py has its requests",
-    "result_acks._send": "tasks have their rows in tests/system/lost_responses",
+    "result_acks._transaction": "tasks have their rows in tests/system/lost_responses",
     "sending.produce": "a transaction with an idempotency key",
     "erasures.erase_request": "it has a row in tests/system/lost_responses",
     "erasing._save_ids": "it stores the same list again, and nothing depends on the version",
