@@ -10,12 +10,14 @@ A key is stored like that of a transaction, with an ``Answer`` as its outcome. I
 * *Expected*: its last command was committed. The answer is the response that the handler predicted.
 * *Answered*: the answer is the actual response. This takes a further entry, unless the prediction was right.
 
-The earlier steps of a request, such as creating a missing topic, must be harmless to repeat.
+The earlier steps of a request, such as creating a missing topic, must be harmless to repeat. So must those inside
+``preparing``, which may come after ``begin``.
 """
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Iterator, Mapping
+from contextlib import contextmanager
 from contextvars import ContextVar
 from typing import Any, Final
 
@@ -83,3 +85,13 @@ def begin() -> None:
     """Declare that the current request must not be repeated once its next command is committed, whatever follows."""
     if (key := CURRENT_KEY.get()) is not None:
         key.waiting = key.command_body(Answer())
+
+
+@contextmanager
+def preparing() -> Iterator[None]:
+    """Keep the current request's key out of the entries of this block's commands, because they only prepare its effect."""
+    token = CURRENT_KEY.set(None)
+    try:
+        yield
+    finally:
+        CURRENT_KEY.reset(token)

@@ -27,6 +27,7 @@ from ayder.broker.writing.entry_size import EntryTooLarge
 from ayder.broker.writing.erased_copies import Copy
 from ayder.broker.writing.links import Rows, TopicLink, is_stored, store_link
 from ayder.broker.writing.proposer import Proposer
+from ayder.broker.writing.request_keys import preparing
 from ayder.broker.writing.topic_rules import TopicRules, TopicWrite
 from ayder.config.settings import TopicsConfig
 from ayder.model.commands import QUEUE_OPS, RUN, Condition, EndsAt, Guard, LeasesHeld
@@ -242,11 +243,12 @@ class DeadLetterWriter:
 
     async def target_of(self, queue: Queue, origin: Topic) -> Topic:
         """Like ``dead_letter_topic``, before a write. Erasures then reach that topic even after the queue is deleted."""
-        target = await self.dead_letter_topic(queue.settings.dead_letter, origin)
-        link = TopicLink(origin.topic_id, target.topic_id, Rows.UNCHANGED)
-        with suppress(KvDamaged):  # a damaged KV store must not stop the queue, and a later dead letter stores the link
-            if not is_stored(self._state.kv, link):
-                await store_link(self._proposer, link, Purpose.PROGRESS)
+        with preparing():
+            target = await self.dead_letter_topic(queue.settings.dead_letter, origin)
+            link = TopicLink(origin.topic_id, target.topic_id, Rows.UNCHANGED)
+            with suppress(KvDamaged):  # a damaged KV store must not stop the queue, and a later dead letter stores the link
+                if not is_stored(self._state.kv, link):
+                    await store_link(self._proposer, link, Purpose.PROGRESS)
         await self._proposer.until_searched(origin.topic_id)
         return target
 
