@@ -84,7 +84,7 @@ def _queue(options: Options) -> int:
         job = QueueJob(topic, topic, _ends(node, topic), options.batch, options.together)
         load = _run(node, job, options)
         queue = node.get("broker", "queue", topic, topic, limit=0)
-        _clean_up(node, "broker", "groups", topic)
+        _clean_up(node, "broker", "groups", topic, force=1)  # the last jobs that were received are still leased
     # Every record must be either acknowledged or still in the queue. A negative `missing` means that some are both.
     # Acknowledgements with an unknown outcome may have succeeded, so that many missing records do not count as lost.
     left = queue["ready"] + queue["in_flight"] + queue["delayed"]
@@ -147,10 +147,10 @@ def _topic(options: Options) -> Iterator[tuple[Node, str]]:
         _clean_up(node, "broker", "topics", topic)
 
 
-def _clean_up(node: Node, *segments: str) -> None:
+def _clean_up(node: Node, *segments: str, **query: int) -> None:
     """Unlike ``Node.delete``, retry after a lost response, because no other client uses a run's random name."""
     try:
-        node.json(Call("DELETE", path_of(*segments)))
+        node.json(Call("DELETE", path_of(*segments), query))
     except OutcomeUnknown as error:
         if error.status != 404:  # otherwise the first attempt has succeeded
             raise
