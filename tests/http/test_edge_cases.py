@@ -62,7 +62,12 @@ async def test_an_etag_weakened_by_a_proxy_still_matches() -> None:
             "retention.ttl_ms",
             "retention.ttl_ms: must be an integer >= 0",
         ),
-        ("/broker/topics", b'{"name":"x","retention":{"ttl":1}}', "retention.ttl", "retention.ttl: unknown field"),
+        (
+            "/broker/topics",
+            b'{"name":"x","retention":{"ttl":1}}',
+            "retention.ttl",
+            "retention.ttl: unknown field; did you mean ttl_ms?",
+        ),
         ("/broker/commit", b'[{"topic":"t"}]', "[0].group", "[0].group: is required"),
     ],
 )

@@ -103,7 +103,7 @@ class Drawn:
         self._rng = random.Random(seed)
         paths = msgspec.json.decode(formatted_document())["paths"]
         self._routes = [
-            (method.upper(), path, list(about.get("parameters", ())))
+            (method.upper(), path, list(about.get("parameters", ())), "requestBody" in about)
             for path, methods in sorted(paths.items())
             for method, about in sorted(methods.items())
             if path not in ("/openapi.json", "/metrics")
@@ -111,7 +111,7 @@ class Drawn:
 
     def request(self) -> tuple[str, str, bytes, dict[bytes, bytes]]:
         rng = self._rng
-        method, path, parameters = rng.choice(self._routes)
+        method, path, parameters, takes_body = rng.choice(self._routes)
         target = re.sub(r"\{(\w+)\*?\}", lambda found: self._segment(found[1]), path)
         asked = [f"{one['name']}={self._parameter(one)}" for one in parameters if one["in"] == "query" and rng.random() < 0.2]
         if rng.random() < 0.1:
@@ -119,7 +119,8 @@ class Drawn:
         headers = {name: rng.choice(some) for name, some in HEADERS.items() if rng.random() < (0.03 if name[0] == 97 else 0.15)}
         if b"event-stream" in headers.get(b"accept", b""):
             del headers[b"accept"]
-        return method, target + ("?" + "&".join(asked) if asked else ""), self._body(), headers
+        body = self._body() if takes_body or rng.random() < 0.1 else b""  # an unexpected body is refused before the handler runs
+        return method, target + ("?" + "&".join(asked) if asked else ""), body, headers
 
     def _segment(self, name: str) -> str:
         some = {"partition": ["0", "1", "9", "-1", "x", "01"], "key": KEYS, "id": NUMBERS, "version": [*NUMBERS, "latest"]}

@@ -23,8 +23,6 @@ HISTORY = re.compile(
     re.IGNORECASE | re.VERBOSE,
 )
 _FENCED_BLOCK = re.compile(r"^```.*?^```$", re.MULTILINE | re.DOTALL)
-_BENCHMARK_SETUP = re.compile(r"<!-- measured: setup -->.*?<!-- end -->", re.DOTALL)
-"""The table of the versions that were measured."""
 
 
 def pages_about_today() -> list[Path]:
@@ -48,7 +46,8 @@ def history_in(text: str) -> list[str]:
 @pytest.mark.parametrize("page", pages_about_today(), ids=lambda page: str(page.relative_to(ROOT)))
 def test_a_page_says_nothing_about_other_releases(page: Path) -> None:
     text = page.read_text(encoding="utf-8")
-    text = _BENCHMARK_SETUP.sub("", text)
+    if page.name == "benchmarks.md":  # it names the release that each table measured, and compares with the previous one
+        text = text.replace(NEWEST, "").replace(ayder.__version__, "")
     assert history_in(text) == [], "move these sentences to the upgrade page"
 
 

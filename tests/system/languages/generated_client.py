@@ -21,7 +21,9 @@ from ayder_client.api.transactions import transaction
 from ayder_client.types import File
 
 url, topic, value = os.environ["AYDER_URL"], uuid.uuid4().hex, bytes(range(256))
-redirect = produce.sync(topic, client=AuthenticatedClient(url, "dev"), body=File(BytesIO(value)))
+redirect = produce.sync(
+    topic, client=AuthenticatedClient(url, "dev"), body=File(BytesIO(value)), forward=models.ProduceForward("0")
+)
 assert redirect.error == "redirect_to_leader" and redirect.redirect.location.startswith(redirect.leader_url)
 
 client = AuthenticatedClient(url, "dev", raise_on_unexpected_status=True)

@@ -301,7 +301,7 @@ async def test_limits_and_filters_survive_a_purge_and_idleness_but_end_with_the_
         await client.get("/broker/queue/t/unrestricted", ok=404)
         await send_keys(client, "eu.ann", "us.bob")
         assert values(await receive(client)) == ["eu.ann"]
-        await client.call("DELETE", QUEUE, ok=200)
+        await client.call("DELETE", f"{QUEUE}?force=1", ok=200)
         assert len(await receive(client)) == 3
 
 
