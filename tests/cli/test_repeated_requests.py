@@ -147,6 +147,7 @@ NOT_SENT_TWICE = {
     "dead_letters._configure": "it sets the same topic again",
     "dead_letters.write": "the node refuses a committed record, and tests/client/sharing/test_retries.py loses its responses",
     "runner._send": "a transaction whose condition fails the second time",
+    "reporting._note_if_not_started": "a put whose condition fails the second time",
 }
 """The functions whose writes this file leaves out, with the reasons."""
 
