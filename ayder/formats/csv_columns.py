@@ -8,10 +8,11 @@ A numeric cell becomes a number, an empty cell ``null``, and any other cell a st
 * A long number, such as ``1,234,567,890``, is a number if the request names the format, unless the column has nothing but IP
   addresses. If the format was detected, the column must also have a shorter number with thousands separators.
 * A column that contains only true and false becomes boolean.
-* On request, a *marker* for a missing value, such as ``NA``, becomes ``null`` in a column of numbers or booleans. In a column of
-  text it is kept, because it may be real data: NA is also the country code of Namibia.
-* If the rows are encoded with a schema, a cell stays text if its field accepts only text. A day number in a date field is
-  rejected, because spreadsheets and schemas count from different years.
+* A *marker* for a missing value, such as ``NA``, does not count as text, so the numbers in its column stay numbers. On request,
+  it becomes ``null`` in a column of numbers or booleans. In a column of text it is kept, because it may be real data: NA is
+  also the country code of Namibia.
+
+These rules do not apply to a column whose field in a schema has a type that decides (``csv_fields.py``).
 """
 
 from __future__ import annotations
@@ -20,7 +21,7 @@ import re
 from collections.abc import Callable, Hashable, Iterable, Iterator, Sequence
 from datetime import date, timedelta
 from itertools import filterfalse
-from typing import Any, Final, Literal
+from typing import Any, Final
 
 import msgspec
 
@@ -36,15 +37,12 @@ from ayder.formats.csv_numbers import (
     number_reader,
 )
 
-FieldKind = Literal["text", "required text", "date", "timestamp"]
-"""The schema field types that affect how a cell is parsed. Required text is not nullable, so an empty cell is ``""``."""
-_TEXT_KINDS: Final = ("text", "required text")
 ColumnReader = Callable[[Sequence[str]], Iterable[Any]]
 """Converts cells of one column to JSON values."""
 
 _BOOLEANS: Final = {"true": True, "false": False}
 """Boolean cells in lower case. Excel writes TRUE and Python writes True."""
-_MARKERS: Final = frozenset(
+MARKERS: Final = frozenset(
     ("na", "n/a", "#n/a", "<na>", "nan", "null", "(null)", "none", "\\n", ".", "-", "--", "?", "\u2013", "\u2014")
 )
 """How R, Excel, pandas, databases, SAS and people write a missing value, in lower case."""
@@ -64,7 +62,7 @@ _IP_ADDRESS: Final = re.compile(rf"[1-9][0-9]?(?:\.{_BYTE}){{3}}|{_BYTE}(?:\.{_P
 """The IP addresses that are also long numbers: those whose last three parts are at least 100, and those padded with zeros."""
 _OTHER_GROUPING: Final = re.compile(r"(?:-?[1-9][0-9]?(?:,[0-9]{2})+|\+[1-9][0-9]{0,2}(?:,[0-9]{3})*),[0-9]{3}(?:\.[0-9]+)?")
 """Numbers that stay text in every format: ``12,34,567`` as it is written in India, and ``+1,234,567``."""
-_MAX_QUOTED_CHARACTERS: Final = 40
+MAX_QUOTED_CHARACTERS: Final = 40
 
 
 def _shape(cell: str, formats: tuple[bool, bool]) -> Hashable:
@@ -87,10 +85,9 @@ _PLAIN_SHAPES: Final = (
 class Column:
     """Collects the kinds of cells in one column. Call ``observe`` with all of them, and then ``set_format``."""
 
-    def __init__(self, name: str, *, is_strict: bool, drops_markers: bool, kind: FieldKind | None = None) -> None:
+    def __init__(self, name: str, *, is_strict: bool, drops_markers: bool) -> None:
         """Create a column. ``is_strict`` turns off warnings, and ``drops_markers`` turns markers such as NA into ``null``."""
         self.name = name
-        self.kind = kind
         self._is_strict = is_strict
         self._drops_markers = drops_markers
         self._examples: dict[Hashable, str] = {}
@@ -98,19 +95,14 @@ class Column:
         self._boolean = self._marker = self._serial = ""
         """The first boolean, the first marker and the first number that may be a spreadsheet date, or empty strings."""
         self._number = number_reader("json", reads_long_numbers=False)
-        self._may_be_dates = kind is None and bool(_DATE_NAME.search(_WORD_START.sub(" ", name)))
-        self._serial_in_timestamp = ""
+        self._may_be_dates = bool(_DATE_NAME.search(_WORD_START.sub(" ", name)))
 
-    def observe(self, cells: Iterable[str]) -> None:
-        if self.kind in _TEXT_KINDS:
-            return
+    def observe(self, cells: Sequence[str], _lines: Sequence[int], /) -> None:
         for cell in self._informative(filter(None, dict.fromkeys(cells))):
-            if self.kind == "timestamp" and not self._serial_in_timestamp and _SERIAL.fullmatch(cell):
-                self._serial_in_timestamp = cell
             word = cell.lower()
             if word in _BOOLEANS:
                 self._boolean = self._boolean or cell
-            elif word in _MARKERS:
+            elif word in MARKERS:
                 self._marker = self._marker or cell
             else:
                 formats = number_formats(cell)
@@ -121,8 +113,6 @@ class Column:
 
     def _informative(self, cells: Iterable[str]) -> Iterable[str]:
         """Leave out, without a loop in Python, most cells that could only confirm what earlier ones have shown."""
-        if self.kind == "timestamp":
-            return cells
         if _TEXT_SHAPE in self._examples:  # only a number can still matter, for a warning
             cells = filter(MAY_BE_NUMBER.fullmatch, cells)
         if not self._may_be_dates:
@@ -131,13 +121,12 @@ class Column:
                     cells = filterfalse(pattern.fullmatch, cells)
         return cells
 
-    @property
-    def has_shown_text(self) -> bool:
-        """Whether the cells so far make this a column of text. Unlike ``is_text_in_any_format``, this may miss some."""
-        return self.kind in _TEXT_KINDS or _TEXT_SHAPE in self._examples
+    def possible_clues(self, cells: Sequence[str]) -> Sequence[str]:
+        """Return the cells just observed, or none if it is already clear that they say nothing about the number format."""
+        return () if _TEXT_SHAPE in self._examples else cells
 
     def is_text_in_any_format(self) -> bool:
-        return self.kind in _TEXT_KINDS or bool(self._evident_text())
+        return bool(self._evident_text())
 
     def _evident_text(self) -> str:
         """Return a cell that makes this a column of text whatever the number format is, or an empty string."""
@@ -167,9 +156,7 @@ class Column:
 
     def reader(self) -> ColumnReader:
         """Return the function that converts this column's cells."""
-        if self.kind == "required text":
-            return lambda cells: cells
-        if self.kind == "text" or self._text():
+        if self._text():
             return lambda cells: [cell or None for cell in cells]
         if self._boolean and (self._drops_markers or not self._marker):
             return lambda cells: map(_BOOLEANS.get, map(str.lower, cells))
@@ -179,39 +166,23 @@ class Column:
         drops_markers = self._drops_markers and self._has_missing_values()
 
         def read(cell: str) -> Any:
-            if not cell or (drops_markers and cell.lower() in _MARKERS):
+            if not cell or (drops_markers and cell.lower() in MARKERS):
                 return None
             digits = self._number(cell)
             return cell if digits is None else msgspec.Raw(digits)
 
         return lambda cells: map(read, cells)
 
-    def require_no_day_numbers(self) -> None:
-        """Raise ``ValueError`` if the schema would take what may be a spreadsheet's date for a time since 1970."""
-        if cell := self._serial_in_timestamp:
-            raise ValueError(
-                f"{self._label()}: {cell} would be a time in 1970; if it is a spreadsheet date, format it as in "
-                "2026-03-01T00:00:00Z"
-            )
-        if self.kind == "date" and (cell := next(filter(self._number, self._examples.values()), "")):
-            raise ValueError(
-                f"{self._label()}: {cell} would be days since 1970, but a spreadsheet counts from 1900; write dates as in "
-                "2026-03-01"
-            )
-
     def may_be_lists(self) -> bool:
         """Return whether the column would be numeric, but all its cells with separators could be lists of integers."""
         cells = [cell for cell in self._examples.values() if "," in cell or "." in cell]
         return all(map(_INTEGER_LIST.fullmatch, cells)) and not self._text()
 
-    def _label(self) -> str:
-        return f"column {self.name[:_MAX_QUOTED_CHARACTERS]!r}"
-
     def warnings(self) -> Iterator[str]:
         """Yield a warning for each way in which the column's values may be stored differently than a user expects."""
         if self._is_strict:
             return
-        column = self._label()
+        column = f"column {self.name[:MAX_QUOTED_CHARACTERS]!r}"
         numbers = list(filter(self._number, self._examples.values()))
         text = self._text()
         long_format = long_number_format(text)
@@ -224,10 +195,10 @@ class Column:
         elif long_format and not _IP_ADDRESS.fullmatch(text):
             yield f"{column} has cells such as {text!r}, which stay text; if they are numbers, pass decimal={long_format}"
         elif numbers and text and not text.isdecimal():
-            yield f"{column} mixes numbers with text such as {text[:_MAX_QUOTED_CHARACTERS]!r}, so it is all text"
+            yield f"{column} mixes numbers with text such as {text[:MAX_QUOTED_CHARACTERS]!r}, so it is all text"
         elif _WITH_UNIT.fullmatch(text):
             yield f"{column} has amounts such as {text!r}, which stay text; remove the unit to get numbers"
-        elif len(text) <= _MAX_QUOTED_CHARACTERS and _OTHER_GROUPING.fullmatch(text):
+        elif len(text) <= MAX_QUOTED_CHARACTERS and _OTHER_GROUPING.fullmatch(text):
             yield f"{column} has cells such as {text!r}, which stay text; if they are numbers, remove their commas and plus signs"
         if self._may_be_dates and self._serial:
             day = _SERIAL_ZERO + timedelta(int(self._serial[:5]))

@@ -51,6 +51,8 @@ _INFORMAL: Final = re.compile(r"[+\u2212]|-?[.,]|.*[eE][0-9]")
 """Matches the start of numbers such as ``+1.5``, ``.5`` and ``1.5e3``. Cells of this form are often labels, not numbers."""
 _SIGNED_FRACTION: Final = re.compile(r"\+[0-9]{0,3}[.,][0-9]{1,6}|\+[0-9]+[.,][0-9]{1,2}")
 """A number with a plus sign. Integers are excluded, and so is ``+1.2025550100``, because they may be phone numbers."""
+_REDUNDANT_START: Final = re.compile(r"\A(?:\+|(-))?0*(?=[0-9])")
+_UNSIGNED_EXPONENT: Final = re.compile(r"(?<=[0-9][eE])(?=[0-9])")
 
 
 def number_reader(number_format: Decimals, *, reads_long_numbers: bool) -> NumberReader:
@@ -103,6 +105,14 @@ def _regular(cell: str) -> str:
         cell = cell[1:] if _SIGNED_FRACTION.fullmatch(cell) else cell.replace("\u2212", "-")
         cell = _BARE_FRACTION.sub(r"\g<1>0", cell)
     return _SPACED.sub("", cell) if _SPACED_NUMBER.fullmatch(cell) else cell
+
+
+def formal(cell: str) -> str:
+    """Respell a cell that must be a number without what would suggest a label: as ``300`` for ``+300`` and ``0300``."""
+    if len(cell) > _MAX_NUMBER_CHARACTERS:
+        return cell
+    cell = _REDUNDANT_START.sub(r"\1", _regular(cell) if cell else cell)
+    return _UNSIGNED_EXPONENT.sub("+", cell)
 
 
 class Clue(NamedTuple):

@@ -1,6 +1,7 @@
 """Detect and parse CSV files in the dialects that spreadsheets export, and convert each row to a JSON object.
 
-The first row names the fields, and a row that does not match it is rejected. ``csv_columns`` decides what the cells become.
+The first row names the fields, and a row that does not match it is rejected. ``csv_columns`` decides what the cells become,
+or ``csv_fields`` if the topic has a schema.
 
 The file is read twice, first to validate it and infer the column types, so only a *block* of rows is in memory at a
 time. A block is handled column by column, which keeps most loops over cells out of Python. The format is RFC 4180, plus the
@@ -21,7 +22,8 @@ from typing import Final, NamedTuple
 
 import msgspec
 
-from ayder.formats.csv_columns import Column, ColumnReader, FieldKind
+from ayder.formats.csv_columns import Column, ColumnReader
+from ayder.formats.csv_fields import ANY_COLUMN, FieldColumn, FieldKind, field_column
 from ayder.formats.csv_numbers import ClueFinder, Decimals, detect_format
 from ayder.formats.text_encoding import decode_text
 from ayder.model.work_meter import UNMETERED, WorkMeter
@@ -77,7 +79,7 @@ def csv_objects(
     """Return up to ``max_rows`` data rows as JSON objects.
 
     ``decimals`` selects the number format, and ``drops_markers`` turns markers of missing values, such as ``NA``, into ``null``.
-    ``kinds`` describes the fields of the schema that the rows will be encoded with. ``on_row`` is called with the number of a
+    ``kinds`` describes the fields of the topic's schema. ``on_row`` is called with the number of a
     row's last line, just before the row is yielded.
 
     The rows are validated before the iterator is returned: an invalid one raises ``ValueError`` with its line number, and
@@ -96,7 +98,12 @@ def csv_objects(
     source = _Rows(text, delimiter, lines_before, meter)
     names, blocks = _table(source, max_rows)
     kinds = kinds or {}
-    columns = [Column(name, is_strict=decimals == "json", drops_markers=drops_markers, kind=kinds.get(name)) for name in names]
+    columns = [
+        field_column(name, kind, drops_markers=drops_markers)
+        if (kind := kinds.get(name, kinds.get(ANY_COLUMN)))
+        else Column(name, is_strict=decimals == "json", drops_markers=drops_markers)
+        for name in names
+    ]
     _settle_columns(columns, blocks, source, decimals)
     warnings = [warning for column in columns for warning in column.warnings()]
     for warning in warnings[:_MAX_WARNINGS]:
@@ -107,21 +114,22 @@ def csv_objects(
     return _objects(blocks, names, [column.reader() for column in columns], on_row)
 
 
-def _settle_columns(columns: list[Column], blocks: Iterator[_Block], source: _Rows, decimals: Decimals | None) -> None:
+def _settle_columns(
+    columns: Sequence[Column | FieldColumn], blocks: Iterator[_Block], source: _Rows, decimals: Decimals | None
+) -> None:
     """Show all rows to the columns, and give them the number format. Raise ``ValueError`` for an ambiguous number or date."""
     finder = ClueFinder(source.delimiter)
     for block in blocks:
         for position, (column, cells) in enumerate(zip(columns, block.columns, strict=True)):
-            column.observe(cells)
-            if decimals is None and not column.has_shown_text:
-                finder.observe(position, cells, block.lines)
+            column.observe(cells, block.lines)
+            if decimals is None:
+                finder.observe(position, column.possible_clues(cells), block.lines)
 
     # A code such as 414.10 in a column of text says nothing about the file's numbers.
     clues = [clue for clue in finder.clues() if not columns[clue.column].is_text_in_any_format()]
     number_format = decimals or detect_format(clues, [column.name for column in columns], source.delimiter)
     for column in columns:
         column.set_format(number_format, is_detected=decimals is None)
-        column.require_no_day_numbers()
 
     # Semicolons are the delimiter of locales with a decimal comma, so there only quotes suggest that 2,2 is not a number.
     if source.delimiter == ";" and number_format == "comma" and not source.has_quoted_list:

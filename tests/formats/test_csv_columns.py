@@ -167,13 +167,13 @@ def test_skipping_uninformative_cells_changes_no_record_warning_or_error(seed, m
     for _ in range(30):
         data = random_file(chance, [*NUMBERS, *WITH_COMMAS, *OTHER_CELLS, "NA"])
         decimals = chance.choice([None, None, *csv_numbers.DECIMALS])
-        options = {"drops_markers": chance.random() < 0.3, "kinds": chance.choice([None, {"a": "timestamp"}, {"a": "date"}])}
+        options = {"drops_markers": chance.random() < 0.3, "kinds": chance.choice([None, {"a": "number"}, {"a": "date"}])}
         with monkeypatch.context() as patched:
             patched.setattr(csv_rows, "_BLOCK_ROWS", chance.randint(1, 3))
             fast = outcome(data, decimals, **options)
         with monkeypatch.context() as patched:
             patched.setattr(csv_columns.Column, "_informative", lambda _column, cells: cells)
-            patched.setattr(csv_columns.Column, "has_shown_text", False)
+            patched.setattr(csv_columns.Column, "possible_clues", lambda _column, cells: cells)
             patched.setattr(csv_numbers, "PLAIN_FRACTION", re.compile("(?!)"))
             assert fast == outcome(data, decimals, **options), data
 

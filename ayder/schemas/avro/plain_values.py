@@ -115,7 +115,6 @@ def _decimal(logical: LogicalType, fixed_size: int | None) -> Parser:
     """Return a parser whose result is the unscaled integer in two's complement. At scale 2, 12.5 is stored as 1250."""
     scale = logical.scale
     max_whole_digits = min(logical.precision, _MAX_DECIMAL_DIGITS) - scale
-    does_not_fit = f"the number does not fit in {logical}"
 
     def parse(value: Any) -> Any:
         if type(value) is str:
@@ -125,11 +124,11 @@ def _decimal(logical: LogicalType, fixed_size: int | None) -> Parser:
             return value
         number = Decimal(value)
         if number and number.adjusted() >= max_whole_digits:  # first, because 1e999999999 would take too long to expand
-            raise ValueError(does_not_fit)
+            raise ValueError(f"the number does not fit in {logical}")
         try:
             unscaled = int(_EXACT.to_integral_exact(_EXACT.scaleb(number, scale)))
         except Inexact:
-            raise ValueError(does_not_fit) from None
+            raise ValueError(f"the fraction is too long: {logical} stores {scale} digits after the point") from None
         size = fixed_size or unscaled.bit_length() // 8 + 1  # includes a bit for the sign
         return unscaled.to_bytes(size, "big", signed=True)
 

@@ -118,27 +118,6 @@ def test_protobuf_text_is_kept_under_both_names_and_an_enum_still_takes_numbers(
     assert rows == [{"post_code": "10115", "tax_id": "42", "e": "B"}]
 
 
-DATE = {"type": "int", "logicalType": "date"}
-TIMESTAMP = {"type": "long", "logicalType": "timestamp-millis"}
-
-
-@pytest.mark.parametrize(
-    ("kind", "cell", "is_rejected"),
-    [
-        (DATE, "46082", True),
-        (["string", DATE], "7", True),
-        (DATE, "2026-03-01", False),
-        (TIMESTAMP, "46082", True),
-        (TIMESTAMP, "1772323200000", False),
-    ],
-)
-def test_a_day_number_in_a_date_field_is_rejected(cli, client, kind, cell, is_rejected):
-    topic = binary_topic(cli, client, "avro", AVRO | {"fields": [{"name": "due", "type": kind}]})
-    result = cli("produce", topic.name, "--csv", "--encode", "-q", stdin=f"due\n{cell}\n".encode())
-    assert result.err.count("column 'due'") == result.err.count("1970") == is_rejected
-    assert len(list(topic.read())) == (not is_rejected)
-
-
 def test_create_and_set_take_the_framing(cli, client):
     number = client.api("PUT", "/schemas/framed", {"type": "avro", "schema": AVRO}).json()["id"]
     flags = ("--schema", "framed", "--encoding", "binary", "--framing")

@@ -18,12 +18,13 @@ import operator
 import re
 from array import array
 from codecs import BOM_UTF8, getincrementaldecoder
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from itertools import accumulate, islice
 from typing import NamedTuple
 
 import msgspec
 
+from ayder.formats.csv_fields import FieldKind, FieldMismatch
 from ayder.formats.csv_numbers import Decimals
 from ayder.formats.csv_rows import csv_objects
 from ayder.formats.lenient_json import describe_json_error
@@ -308,14 +309,17 @@ def csv_lines(
     warn: Callable[[str], object] = lambda _text: None,
     *,
     drops_markers: bool = False,
+    kinds: Mapping[str, FieldKind] | None = None,
 ) -> Lines:
     """Convert the rows of a CSV file to JSON objects. ``csv_objects`` describes the options.
 
     Raise ``AyderError`` as ``split_lines`` does, and payload_too_large as soon as the objects exceed ``max_bytes``.
     """
     try:
-        objects = csv_objects(body, max_records + 1, decimals, meter, warn, drops_markers=drops_markers)
+        objects = csv_objects(body, max_records + 1, decimals, meter, warn, drops_markers=drops_markers, kinds=kinds)
         lines = _joined(_limit_total_size(objects, max_bytes, meter))
+    except FieldMismatch as error:
+        raise AyderError(ErrorCode.SCHEMA_MISMATCH, str(error), path=f"$.{error.column}", reason=error.reason) from None
     except ValueError as error:
         raise AyderError(ErrorCode.INVALID_REQUEST, f"the body is not a CSV file: {error}", parameter="body") from None
     if not lines.count:

@@ -1,0 +1,162 @@
+"""Reads the CSV columns that go into the fields of a schema. The field's type decides, and not the column's other cells.
+
+* In a text field, a cell stays as it was written.
+* In a number field, each cell is a number in the file's format, even ``0300`` and ``+300``. Any other cell is rejected here,
+  because a schema would accept the text ``1.250`` as 1.25, whatever the file's format is.
+* In a date or time field, a number is rejected, because it does not show its unit or the day from which it counts. The
+  exception is a Unix time with the number of digits that the field's unit gives it between 2001 and 2286.
+
+``FieldColumn`` has the methods of ``csv_columns.Column``, which reads the other columns.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Iterable, Iterator, Sequence
+from itertools import filterfalse
+from typing import Final, Literal
+
+import msgspec
+
+from ayder.formats.csv_columns import MARKERS, MAX_QUOTED_CHARACTERS, ColumnReader
+from ayder.formats.csv_numbers import DECIMALS, MAY_BE_NUMBER, PLAIN_FRACTION, PLAIN_INTEGER, Decimals, formal, number_reader
+
+FieldKind = Literal["text", "required text", "number", "date", "time", "timestamp", "millis", "micros", "nanos"]
+"""The types that decide how a cell is read. Required text is not nullable, so an empty cell is ``""``. The last three are
+timestamps that are stored as integers of that unit."""
+ANY_COLUMN: Final = ""
+"""The name under which the kind of every column is given, if the schema is a map."""
+
+_UNIX_TIME_DIGITS: Final = {"millis": 13, "micros": 16, "nanos": 19}
+_NOT_FINITE: Final = ("NaN", "Infinity", "-Infinity")
+"""The numbers that JSON can only write as text."""
+_READERS: Final = {number_format: number_reader(number_format, reads_long_numbers=True) for number_format in DECIMALS}
+
+
+class FieldMismatch(ValueError):
+    """A cell is not a value of its field's type, or is ambiguous as one."""
+
+    def __init__(self, column: str, line: int, cell: str, problem: str) -> None:
+        self.column = column[:MAX_QUOTED_CHARACTERS]
+        self.reason = f"{cell[:MAX_QUOTED_CHARACTERS]!r} {problem}"
+        super().__init__(f"line {line}: column {self.column!r}: {self.reason}")
+
+
+def field_column(name: str, kind: FieldKind, *, drops_markers: bool) -> FieldColumn:
+    if kind in ("text", "required text"):
+        return FieldColumn(name, kind, drops_markers=False)
+    return (_NumberColumn if kind == "number" else _TimeColumn)(name, kind, drops_markers=drops_markers)
+
+
+class FieldColumn:
+    """A column for a text field, and the base class of the others."""
+
+    def __init__(self, name: str, kind: FieldKind, *, drops_markers: bool) -> None:
+        self.name = name
+        self._kind = kind
+        self._drops_markers = drops_markers
+
+    def _is_missing(self, cell: str) -> bool:
+        return not cell or (self._drops_markers and cell.lower() in MARKERS)
+
+    def observe(self, cells: Sequence[str], lines: Sequence[int]) -> None:
+        """Look at the next cells. ``lines`` has the line number of each. May raise ``FieldMismatch``."""
+
+    def possible_clues(self, cells: Sequence[str]) -> Sequence[str]:
+        return ()
+
+    def is_text_in_any_format(self) -> bool:
+        return self._kind != "number"
+
+    def set_format(self, number_format: Decimals, *, is_detected: bool) -> None:
+        """Set the file's number format. May raise ``FieldMismatch``."""
+
+    def may_be_lists(self) -> bool:
+        return False
+
+    def warnings(self) -> Iterator[str]:
+        return iter(())
+
+    def reader(self) -> ColumnReader:
+        if self._kind == "required text":
+            return lambda cells: cells
+        return lambda cells: [cell or None for cell in cells]
+
+
+class _NumberColumn(FieldColumn):
+    def __init__(self, name: str, kind: FieldKind, *, drops_markers: bool) -> None:
+        super().__init__(name, kind, drops_markers=drops_markers)
+        self._misfits: dict[Decimals, tuple[int, str]] = {}
+        """For each format, the first cell that is not a number in it, after its line. The format is known only at the end."""
+        self._is_plain = True
+        """Whether every cell so far is empty, or a number that needs no conversion."""
+        self._number = _READERS["json"]
+
+    def observe(self, cells: Sequence[str], lines: Sequence[int]) -> None:
+        unusual: Iterable[str] = filterfalse(PLAIN_INTEGER.fullmatch, filter(None, dict.fromkeys(cells)))
+        if "comma" in self._misfits:  # these fit the other formats
+            unusual = filterfalse(PLAIN_FRACTION.fullmatch, unusual)
+        for cell in unusual:
+            self._is_plain = self._is_plain and bool(PLAIN_FRACTION.fullmatch(cell))
+            if self._is_missing(cell) or cell in _NOT_FINITE:
+                continue
+            number = formal(cell)
+            for number_format, read in _READERS.items():
+                if number_format not in self._misfits and read(number) is None:
+                    self._misfits[number_format] = lines[cells.index(cell)], cell
+
+    def possible_clues(self, cells: Sequence[str]) -> Sequence[str]:
+        return cells if self._is_plain else list(map(formal, cells))
+
+    def set_format(self, number_format: Decimals, *, is_detected: bool) -> None:
+        self._number = _READERS[number_format]
+        if number_format not in self._misfits:
+            return
+        line, cell = self._misfits[number_format]
+        if cell.lower() in MARKERS:
+            problem = "is not a number, which its field needs; pass missing=null to store it as null"
+        elif MAY_BE_NUMBER.fullmatch(cell):
+            problem = f"is not a number with decimal={number_format}, and its field needs one"
+        else:
+            problem = "is not a number, which its field needs"
+        raise FieldMismatch(self.name, line, cell, problem)
+
+    def reader(self) -> ColumnReader:
+        if self._is_plain:
+            return lambda cells: [msgspec.Raw(cell) if cell else None for cell in cells]
+        return lambda cells: map(self._read, cells)
+
+    def _read(self, cell: str) -> msgspec.Raw | str | None:
+        if self._is_missing(cell):
+            return None
+        digits = self._number(formal(cell))
+        return cell if digits is None else msgspec.Raw(digits)
+
+
+class _TimeColumn(FieldColumn):
+    def __init__(self, name: str, kind: FieldKind, *, drops_markers: bool) -> None:
+        super().__init__(name, kind, drops_markers=drops_markers)
+        digits = _UNIX_TIME_DIGITS.get(kind)
+        self._is_unix_time = re.compile(f"[1-9][0-9]{{{digits - 1}}}" if digits else "(?!)").fullmatch
+
+    def observe(self, cells: Sequence[str], lines: Sequence[int]) -> None:
+        for cell in filterfalse(self._is_unix_time, filter(MAY_BE_NUMBER.fullmatch, cells)):
+            if not self._is_missing(cell):
+                raise FieldMismatch(self.name, lines[cells.index(cell)], cell, self._problem())
+
+    def _problem(self) -> str:
+        if self._kind == "date":
+            return "is ambiguous, because a spreadsheet counts days from 1900 and a schema from 1970; write it as in 2026-03-01"
+        if self._kind == "time":
+            return "is ambiguous as a time of day; write it as in 10:00:00"
+        digits = _UNIX_TIME_DIGITS.get(self._kind)
+        alternative = f", or as the {digits} digits of its {self._kind} since 1970" if digits else ""
+        return f"is ambiguous as a time; write it as in 2026-03-01T10:00:00Z{alternative}"
+
+    def reader(self) -> ColumnReader:
+        return lambda cells: map(self._read, cells)
+
+    def _read(self, cell: str) -> int | str | None:
+        if self._is_missing(cell):
+            return None
+        return int(cell) if self._is_unix_time(cell) else cell

@@ -1,0 +1,55 @@
+"""CSV columns whose fields have a type."""
+
+import json
+import random
+from decimal import Decimal
+
+import pytest
+
+from ayder.formats import csv_rows
+from ayder.formats.csv_rows import csv_objects
+
+
+def read(kind, cells, decimals=None, **options):
+    text = "".join(f"{cell};x\n" for cell in ["a", *cells])
+    rows = csv_objects(text.encode(), 100, decimals, kinds={"a": kind}, **options)
+    return [json.loads(row, parse_float=Decimal)["a"] for row in rows]
+
+
+def spelt(chance, number, number_format):
+    """Write a number in one of the ways that people do."""
+    digits = format(abs(number), chance.choice([",f", "f"])).replace(",", chance.choice([",", ",", "'"]))
+    sign = chance.choice("-\u2212") if number < 0 else chance.choice(["", "+"])
+    cell = sign + chance.choice(["", "", "0", "00"]) + digits
+    return cell if number_format == "point" else cell.translate(str.maketrans(",.", ".,"))
+
+
+@pytest.mark.parametrize("number_format", ["point", "comma"])
+@pytest.mark.parametrize("seed", range(5))
+def test_a_number_is_read_as_it_was_meant_and_only_a_detected_format_can_fail(seed, number_format, monkeypatch):
+    monkeypatch.setattr(csv_rows, "_BLOCK_ROWS", 2)
+    chance = random.Random(seed)
+    for _ in range(100):
+        limits = [10 ** chance.randint(1, 12) for _ in range(chance.randint(1, 4))]
+        numbers = [Decimal(chance.randint(-limit, limit)).scaleb(-chance.choice([0, 0, 2, 3])) for limit in limits]
+        cells = [spelt(chance, number, number_format) for number in numbers]
+        assert read("number", cells, number_format) == numbers, cells
+        try:
+            assert read("number", cells) == numbers, cells
+        except ValueError as error:
+            assert "decimal=" in str(error)
+
+
+@pytest.mark.parametrize("cell", ["offen", "12.50", "1.2.3", "+-5", "5 €", "NA"])
+def test_a_number_field_rejects_any_other_cell(cell):
+    with pytest.raises(ValueError, match=r"line 3: column 'a': .* is not a number"):
+        read("number", ["1.250", cell], "comma")
+
+
+def test_exponents_and_numbers_that_json_writes_as_text():
+    assert read("number", ["7e2", "NaN", "-Infinity", ""]) == [700, "NaN", "-Infinity", None]
+
+
+@pytest.mark.parametrize(("kind", "cell", "value"), [("number", "07", 7), ("date", "2026-03-01", "2026-03-01")])
+def test_markers_become_null_on_request(kind, cell, value):
+    assert read(kind, [cell, "#N/A", "."], drops_markers=True) == [value, None, None]
