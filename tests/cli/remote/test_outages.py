@@ -2,7 +2,7 @@
 
 import pytest
 
-from ayder.cli.commands.data import consume
+from ayder.cli.commands.data import consume_decode
 from ayder.client import Client, OutcomeUnknown, Unavailable
 from ayder.client.requests.plans import Broken
 from ayder.client.requests.retry_policy import RetryPolicy
@@ -20,7 +20,7 @@ LOOPS = [
 def fail(monkeypatch):
     """Return a function that makes the next requests whose path contains ``part`` fail as if ``--timeout`` had expired."""
     execute = RetryPolicy.execute
-    monkeypatch.setattr(consume, "RETRY_INTERVAL_S", 0.001)
+    monkeypatch.setattr(consume_decode, "RETRY_INTERVAL_S", 0.001)
 
     def start(*errors, part=""):
         pending = list(errors)

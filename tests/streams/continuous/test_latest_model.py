@@ -103,7 +103,8 @@ class Run:
 
     async def erase(self):
         key = self.random.choice([*self.model, b"ann"])
-        await self.client.post("/broker/erase?encoding=b64", {"keys": [b64encode(key).decode()], "topics": ["t"]})
+        erasure = {"keys": [b64encode(key).decode()], "topics": ["t"], "force": True}  # the queue may not have read its tombstone
+        await self.client.post("/broker/erase?encoding=b64", erasure)
         self.model.pop(key, None)
 
     async def redrive(self):
