@@ -3,6 +3,7 @@
 import os
 import sys
 import time
+from concurrent.futures import ThreadPoolExecutor
 from functools import cache
 
 from ayder.client import Client
@@ -22,6 +23,12 @@ def forward(url, linger, job):
     producer = producer_for(url, f"{job.record.topic}.out", linger)
     producer.send(f"{job.text}.1", headers=REJECTED if job.text == "bad" else None)
     producer.send(f"{job.text}.2")
+
+
+def forward_through_pool(url, linger, job):
+    """Like ``forward``, but in a thread that does not have the job's context."""
+    with ThreadPoolExecutor(1) as pool:
+        pool.submit(forward, url, linger, job).result()
 
 
 def forward_slowly(job):

@@ -83,6 +83,17 @@ def test_the_handlers_producer_is_flushed_before_each_commit(relay, consumer, pr
     assert counts == (RECORDS, RECORDS)
 
 
+@pytest.mark.parametrize("share", [False, True])
+@pytest.mark.parametrize(("partition", "count"), [(0, RECORDS), (MISSING_PARTITION, 0)])
+def test_records_from_a_thread_pool_count_as_the_handlers(relay, share, partition, count):
+    with suppress(AyderError), Client(relay.url) as other, ThreadPoolExecutor(2) as pool:
+        send = partial(other.topic(relay.sink).producer(linger=NEVER_S).send, partition=partition)
+        options = {"share": share, "idle_timeout": 0.01, "commit_interval": NEVER_S}
+        relay.client.group(relay.name).consume(relay.name, lambda record: pool.submit(send, record.value).result(), **options)
+        counts = relay.committed, relay.stored
+    assert counts == (count, count)
+
+
 def test_a_producer_that_the_handler_has_not_used_is_left_alone(relay):
     with relay.client.topic(relay.sink).producer(linger=NEVER_S) as producer:
         producer.send("unrelated")

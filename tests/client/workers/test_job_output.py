@@ -3,6 +3,7 @@
 import threading
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, contextmanager, suppress
+from contextvars import Context
 from functools import partial
 
 import anyio
@@ -10,10 +11,11 @@ import pytest
 
 from ayder.client import AsyncClient, AyderError, Client, Invalid, Message, Unavailable
 from ayder.client.producer import _Buffer
+from ayder.client.requests.buffered_sends import JobSends
 from ayder.client.requests.plans import Pause
 from ayder.client.requests.retry_policy import RetryPolicy
 from tests.client.job_queues import dead, queue_of, remaining
-from tests.client.output_handlers import REJECTED, forward
+from tests.client.output_handlers import REJECTED, forward, forward_through_pool, producer_for
 from tests.client.renewals import renew_every
 from tests.support.waiting import wait_for
 
@@ -263,3 +265,125 @@ def test_a_loop_can_start_again_with_a_new_producer(ayder, other):
         loop(REJECTED)
     loop(None)
     assert (texts(output), list(ayder.group("by-hand").read(queue.topic))) == (["a"], [])
+
+
+def loosely(function, *arguments, **options):
+    """Call a function without the caller's context, as a thread pool does."""
+    return Context().run(function, *arguments, **options)
+
+
+@pytest.mark.parametrize("mode", ["run", "slots", "blocks", "worker"])
+def test_a_job_waits_for_records_that_are_sent_without_its_context(ayder, mode):
+    queue, output = relay(ayder, "abcd")
+    producer = output.producer(linger=NEVER_S)
+    run(queue, mode, lambda job: loosely(producer.send, job.value))
+    assert texts(output) == list("abcd")
+
+
+@pytest.mark.parametrize("mode", ["run", "processes", "blocks", "worker"])
+def test_a_rejected_record_from_a_thread_pool_fails_its_job_and_no_later_one(ayder, ayder_node, mode):
+    good = [str(number) for number in range(12)]
+    queue, output = relay(ayder, [*good[:7], "bad", *good[7:]], max_attempts=3)
+    run(queue, mode, partial(forward_through_pool, ayder_node.url, NEVER_S))
+    assert list(dead(queue)) == ["bad"]
+    assert set(texts(output)) == {"bad.2"} | {f"{text}.{part}" for text in good for part in (1, 2)}
+    with suppress(Invalid):
+        producer_for(ayder_node.url, output.name, NEVER_S).flush()
+
+
+@pytest.mark.parametrize("backend", ["trio", "asyncio"])
+def test_the_records_of_a_shared_task_count_for_the_running_async_job(ayder, ayder_node, backend):
+    queue, output = relay(ayder, ["a", "bad", "b"], max_attempts=3)
+
+    async def main():
+        client = AsyncClient(ayder_node.url)
+        producer = client.topic(output.name).producer(linger=NEVER_S)
+        requests, incoming = anyio.create_memory_object_stream()
+
+        async def serve():
+            async for text, is_sent in incoming:
+                await producer.send(text, headers=REJECTED if text == "bad" else None)
+                is_sent.set()
+
+        async def handle(job):
+            is_sent = anyio.Event()
+            await requests.send((job.text, is_sent))
+            await is_sent.wait()
+
+        async with client, producer, incoming, anyio.create_task_group() as tasks, requests:
+            tasks.start_soon(serve)
+            await client.queue(queue.topic, "g").run(handle, follow=False)
+            stored = texts(output)
+            with pytest.raises(Invalid):
+                await producer.flush()
+        return stored
+
+    assert anyio.run(main, backend=backend) == ["a", "b"]
+    assert list(dead(queue)) == ["bad"]
+
+
+def test_a_loose_rejection_fails_all_running_jobs_and_is_reported_to_its_sender(ayder):
+    queue, output = relay(ayder, "abc", backoff=[NEVER_S])
+    producer = output.producer(linger=NEVER_S)
+    sender = Context()
+    all_running = threading.Barrier(2, lambda: sender.run(producer.send, "bad", headers=REJECTED))
+    queue.run(lambda job: job.text == "c" or all_running.wait(), follow=False, concurrency=2, batch=1)
+    assert sorted(job.preview for job in queue.list_jobs("retrying")) == ["a", "b"]
+    for context in (Context(), sender):  # that another thread has had the error does not hide it from the sender
+        with pytest.raises(Invalid):
+            context.run(producer.flush)
+    assert [message.value for message in producer.unsent] == ["bad"]
+    sender.run(producer.send, "later")
+    sender.run(producer.flush)
+    assert texts(output) == ["later"]
+
+
+def test_a_rejection_between_jobs_fails_only_a_producer_that_no_job_has_used(ayder, other):
+    queue, output = relay(ayder, "a")
+    used = other.topic(output.name).producer()
+    unused = other.topic(output.name).producer()
+    queue.run(lambda job: used.send(job.value), follow=False)
+    for producer in (used, unused):
+        producer.send("bad", headers=REJECTED)
+        with pytest.raises(Invalid):
+            producer.flush()
+    used.send("b")
+    used.flush()
+    with pytest.raises(Invalid):
+        unused.send("c")
+    assert texts(output) == ["a", "b"]
+
+
+def test_a_job_waits_for_the_newest_record_of_two_threads_that_report_out_of_order(ayder, link, monkeypatch):
+    """The second thread queues and reports its record between the first one's two steps."""
+    queue, output = relay(ayder, "a", backoff=[NEVER_S])
+    producer = output.producer()
+    entries = []
+
+    def add(sends, sender, entry, original=JobSends.add):
+        entries.append(entry)
+        if len(entries) == 1:
+            with ThreadPoolExecutor(1) as pool:
+                pool.submit(producer.send, "second").result()
+        original(sends, sender, entry)
+
+    monkeypatch.setattr(JobSends, "add", add)
+    for job in queue.jobs(follow=False):
+        with job:
+            producer.send("first")
+            entries[0].is_done = True
+            is_pending = job.output.is_pending
+            link.is_open = True
+    assert is_pending
+
+
+@pytest.mark.parametrize("is_rejected", [False, True])
+def test_a_commit_by_hand_waits_for_the_records_of_other_threads(ayder, other, is_rejected):
+    queue, output = relay(ayder, "a")
+    producer = other.topic(output.name).producer(linger=NEVER_S)
+    for record in ayder.group("by-hand").read(queue.topic):
+        loosely(producer.send, record.value, headers=REJECTED if is_rejected else None)
+        with suppress(Invalid):
+            record.commit()
+    unfinished = len(list(ayder.group("by-hand").read(queue.topic)))
+    assert (texts(output), unfinished) == (([], 1) if is_rejected else (["a"], 0))

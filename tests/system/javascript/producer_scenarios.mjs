@@ -1,5 +1,6 @@
 // Tests of producers, alone and in handlers. test_client.py runs each exported function in a process of its own.
 import assert from "node:assert/strict";
+import { AsyncResource } from "node:async_hooks";
 import { setImmediate } from "node:timers/promises";
 import { api, client, create, deferred, fill, range, signal, stop, throughProxy } from "./scenario_helpers.mjs";
 import { topic, until, valuesIn, warnings, wasWarned } from "./scenario_helpers.mjs";
@@ -11,6 +12,8 @@ const queue = `/broker/queue/${topic}/g`;
 const BAD = { headers: { "": "x" } };
 const work = (handle, options, via = client) => via.work(topic, "g", handle, { leaseMs: NEVER_MS, signal, ...options });
 const jobs = async () => (await api("GET", `${queue}/jobs`)).jobs.map((job) => [job.preview, job.state, job.attempt]);
+/** Calls a function outside any handler's context, as a shared queue does. */
+const loosely = AsyncResource.bind((call) => call());
 await create(output);
 
 /** Return a producer whose requests wait until `letStore` is called. */
@@ -149,6 +152,21 @@ export async function aRejectedRecordFailsOnlyItsJobUnlessTheHandlerHasHadTheErr
   assert.deepEqual(await valuesIn(output), [1, 2, 3, 4, 5]);
 }
 
+export async function aLooseRecordCountsForTheJobThatIsRunning() {
+  const producer = client.producer(output);
+  const send = (...record) => loosely(() => producer.send(...record));
+  const handlers = {
+    good: () => void send(1),
+    ignores: () => void send(-1, BAD),
+    catches: () => send(-2, BAD).catch(() => {}),
+    last: () => stop.abort(send(2)),
+  };
+  await fill(Object.keys(handlers));
+  await work((job) => handlers[job.text()](), { backoffMs: [NEVER_MS] });
+  assert.deepEqual([(await jobs()).map(([name]) => name), await valuesIn(output)], [["ignores"], [1, 2]]);
+  await assert.rejects(producer.flush(), { status: 400 });
+}
+
 export async function aProducerThatOnlyJobsUseGoesOnAfterAnOutage() {
   await fill(["a"]);
   let requests = 0;
@@ -201,6 +219,15 @@ export async function aRejectedRecordEndsAConsumerAfterItHasCommittedTheEarlierO
     assert.deepEqual(await unread(), ["2", "3"]);
   }
   assert.ok(wasWarned("offset 2 of partition 0"));
+}
+
+export async function aLooseRecordCountsForTheConsumersRunningCall() {
+  await fill(range(4));
+  const producer = client.producer(output);
+  const handle = (record) => void loosely(() => producer.send(record.value, record.json() === 2 ? BAD : {}));
+  const consumer = new Running({ handle });
+  await assert.rejects(Promise.race([consumer.done, consumer.stopAfter(4)]), { status: 400 });
+  assert.deepEqual(await unread(), ["2", "3"]);
 }
 
 export async function aTransactionCannotCommitPastAnEarlierRecordsRejectedOutput() {

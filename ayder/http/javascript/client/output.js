@@ -1,12 +1,16 @@
 /**
  * Tracks the records that a handler has given to producers, so that its input is not finished before they are stored.
  *
- * A producer finds the handler's `Output` in the asynchronous context, so it may belong to any client.
+ * A producer finds the handler's `Output` in the asynchronous context, so it may belong to any client. A *loose* record is sent
+ * outside any handler's context. An event emitter or a shared queue may send it on behalf of a handler, so it counts for every
+ * handler that is running then.
  */
 
 import { AsyncLocalStorage } from "node:async_hooks";
 
 const CURRENT_OUTPUT = new AsyncLocalStorage();
+/** @type {Set<Output>} */
+const RUNNING = new Set();
 /** For each producer. An output outside handlers lasts as long as its client, whose program may never ask for its errors. */
 const MAX_UNSEEN_ERRORS = 100;
 /** The number of a consumer's finished calls that may wait for their own or earlier output. */
@@ -16,6 +20,11 @@ const MAX_WAITING_CALLS = 10_000;
 export function currentOutput() {
   const output = CURRENT_OUTPUT.getStore();
   return output?.isOpen ? output : undefined;
+}
+
+/** Return the outputs of all handlers that are running. */
+export function runningOutputs() {
+  return [...RUNNING];
 }
 
 /**
@@ -39,11 +48,13 @@ export class Output {
 
   /** Call a handler. The caller must `close` the output when that has ended. */
   track(handle, input) {
+    RUNNING.add(this);
     return CURRENT_OUTPUT.run(this, handle, input);
   }
 
   close() {
     this.isOpen = false;
+    RUNNING.delete(this);
   }
 
   get isPending() {

@@ -4,7 +4,7 @@ import { Buffer } from "node:buffer";
 import { setImmediate } from "node:timers/promises";
 
 import { AyderError } from "./errors.js";
-import { currentOutput } from "./output.js";
+import { currentOutput, runningOutputs } from "./output.js";
 import { batchLine } from "./records.js";
 
 /** @import * as api from "../ayder.d.ts" */
@@ -48,16 +48,18 @@ class BufferedRecord {
   #resolve;
   #reject;
 
-  constructor(producer, output) {
+  /** @param {object[]} outputs Those for which the record counts. The first is that of its sender. */
+  constructor(producer, outputs) {
     this.producer = producer;
-    this.output = output;
+    this.outputs = outputs;
+    this.output = outputs[0];
     this.promise = new SendPromise((resolve, reject) => {
       this.#resolve = resolve;
       this.#reject = reject;
     });
     this.promise.onListener = () => {
       this.hasListener = true;
-      if (this.#error) output.noteSeen(this.#error);
+      if (this.#error) for (const output of outputs) output.noteSeen(this.#error);
     };
   }
 
@@ -66,15 +68,17 @@ class BufferedRecord {
   }
 
   succeed() {
-    this.output.remove(this.producer, this);
+    for (const output of this.outputs) output.remove(this.producer, this);
     this.#resolve();
   }
 
   fail(error) {
     this.#error = error;
-    this.output.remove(this.producer, this);
-    this.output.noteError(this.producer, error);
-    if (this.hasListener) this.output.noteSeen(error);
+    for (const output of this.outputs) {
+      output.remove(this.producer, this);
+      output.noteError(this.producer, error);
+      if (this.hasListener) output.noteSeen(error);
+    }
     this.settled(); // an unhandled rejection would end the process
     this.#reject(error);
   }
@@ -113,7 +117,7 @@ export class Producer {
 
   /** @type {api.Producer["send"]} */
   send(value, fields = {}) {
-    const record = new BufferedRecord(this, this.#callersOutput());
+    const record = new BufferedRecord(this, this.#outputsOfNewRecord());
     try {
       this.#requireSpace();
       record.line = batchLine({ ...fields, value });
@@ -122,7 +126,7 @@ export class Producer {
       this.#fail([record], error);
       return record.promise;
     }
-    record.output.add(this, record);
+    for (const output of record.outputs) output.add(this, record);
     this.#records.push(record);
     this.#bytes += record.bytes;
     if (!this.#isSending) this.#sendAll();
@@ -142,6 +146,12 @@ export class Producer {
   #callersOutput() {
     const { holdsCommits, looseOutput } = this.#options;
     return (holdsCommits && currentOutput()) || looseOutput;
+  }
+
+  #outputsOfNewRecord() {
+    const { holdsCommits, looseOutput } = this.#options;
+    const output = this.#callersOutput();
+    return holdsCommits && output === looseOutput ? [output, ...runningOutputs()] : [output];
   }
 
   #hasReached({ records, bytes }) {
