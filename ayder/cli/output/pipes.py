@@ -15,9 +15,7 @@ import sys
 import termios
 import time
 from array import array
-from bisect import bisect_right
-from collections.abc import Iterator, Sequence
-from itertools import accumulate
+from collections.abc import Iterator
 from typing import Final
 
 _FIRST_PAUSE_S: Final = 0.0001
@@ -34,26 +32,25 @@ def output_pipe() -> int | None:
         return None
 
 
-def write_until_read(descriptor: int, pieces: Sequence[bytes]) -> Iterator[slice]:
-    """Write the pieces, and yield each further range of them that has been read in full, until all have.
+def write_until_read(descriptor: int, text: bytes) -> Iterator[int]:
+    """Write the text, and yield how many of its bytes have been read whenever that grows, until all have.
 
     Raise ``BrokenPipeError`` if the reader exits first. Like a blocking write, this waits for as long as the reader takes.
     """
-    data = memoryview(b"".join(pieces))
-    ends = list(accumulate(map(len, pieces)))
+    data = memoryview(text)
     poller = select.poll()
     poller.register(descriptor, select.POLLOUT)
     written = 0
     reported = 0
     pause_s = _FIRST_PAUSE_S
-    while reported < len(pieces):
+    while reported < len(data):
         is_writing = written < len(data)
         ready = poller.poll(_MAX_PAUSE_S * 1000 if is_writing else 0)
         is_closed = any(events & (select.POLLERR | select.POLLHUP) for _, events in ready)
         # This comes after the poll, so that it includes all that a reader took before it exited.
-        read = bisect_right(ends, written - _unread_bytes(descriptor))
+        read = written - _unread_bytes(descriptor)
         if read > reported:
-            yield slice(reported, read)
+            yield read
             reported = read
         elif is_closed:
             raise BrokenPipeError(errno.EPIPE, os.strerror(errno.EPIPE))
@@ -62,6 +59,13 @@ def write_until_read(descriptor: int, pieces: Sequence[bytes]) -> Iterator[slice
             pause_s = min(2 * pause_s, _MAX_PAUSE_S)
         elif ready:
             written += _write_some(descriptor, data[written:])
+
+
+def has_no_reader(descriptor: int, wait_s: float) -> bool:
+    """Return whether the pipe's reader has exited, or does so within ``wait_s`` seconds."""
+    poller = select.poll()
+    poller.register(descriptor, select.POLLERR | select.POLLHUP)
+    return bool(poller.poll(wait_s * 1000))
 
 
 def _write_some(descriptor: int, data: memoryview) -> int:

@@ -47,6 +47,15 @@ class Batching(NamedTuple):
     max_wait: float
 
 
+class Delivery(Protocol):
+    """Passes records to ``Turn.note_handled`` itself, for a handler whose work is not finished when it returns."""
+
+    def skip(self, turn: Turn[Any], records: Sequence[Record]) -> None:
+        """Take records that are committed without a call, after all earlier ones."""
+
+    def before_commit(self, consumer: Any, *, is_last: bool) -> None: ...
+
+
 @dataclass(frozen=True, slots=True)
 class Handling:
     """How a consumer calls its handler and commits. With ``batching``, the handler gets lists of records."""
@@ -57,6 +66,7 @@ class Handling:
     batching: Batching | None = None
     is_skipped: Callable[[Record], bool] | None = None
     """Selects the records that are committed without a call."""
+    delivery: Delivery | None = None
     has_retries: bool = False
     commits_each_page: bool = False
     logs_errors: bool = True
@@ -174,7 +184,10 @@ class Turn(Generic[R]):
 
     def _finish_page(self) -> None:
         if self._skipped:
-            self.note_handled(self._skipped.values())
+            if self._handling.delivery is None:
+                self.note_handled(self._skipped.values())
+            else:
+                self._handling.delivery.skip(self, list(self._skipped.values()))
             self._skipped = {}
         if self._handling.commits_each_page:
             self._commits.request_commit()
@@ -195,7 +208,7 @@ class Turn(Generic[R]):
             return error
         if result is not None:
             reject_unfinished(result)
-        self._end_call(records)
+        self._end_call(records if self._handling.delivery is None else ())
 
         sends = self._commits.sends
         if sends.failed:

@@ -4,12 +4,16 @@ import os
 import signal
 import subprocess
 import sys
+import uuid
+from functools import partial
+from unittest.mock import Mock
 
 import pytest
 
+from ayder.cli.commands.data import consume_pipe
 from ayder.cli.exit_codes import REFUSED, USAGE_ERROR
 from ayder.client import Client
-from tests.support.waiting import HANG_S
+from tests.support.waiting import HANG_S, wait_for
 
 
 @pytest.fixture
@@ -21,7 +25,8 @@ def client(node):
 def start(node, *words):
     command = [sys.executable, "-m", "ayder", "consume", *words]
     environment = {**os.environ, "AYDER_URL": node, "AYDER_TOKEN": "dev"}
-    return subprocess.Popen(command, env=environment, stdout=subprocess.PIPE, stderr=subprocess.PIPE)
+    take_interrupts = partial(signal.signal, signal.SIGINT, signal.SIG_DFL)  # a shell's background job ignores them
+    return subprocess.Popen(command, env=environment, stdout=subprocess.PIPE, stderr=subprocess.PIPE, preexec_fn=take_interrupts)
 
 
 @pytest.mark.parametrize("words", [["--from", "earliest"], ["--to", "5"], ["-n", "0"], ["-p", "0"], ["--curl"]])
@@ -123,6 +128,84 @@ def test_a_signal_leaves_the_unread_records_of_a_pipe_uncommitted(node, client, 
         process.terminate()
         assert process.wait(HANG_S) == -signal.SIGTERM
     assert client.group(name).info()["lag"] == 285
+
+
+def take_lines(process, count):
+    """Read lines as a shell's ``read`` does, without a byte of the next."""
+    text = b""
+    while text.count(b"\n") < count:
+        text += os.read(process.stdout.fileno(), 1)
+    return text.decode().split()
+
+
+def numbers(client, count):
+    """Return the name of a new topic that has the records 1 to ``count``."""
+    topic = client.topic(uuid.uuid4().hex)
+    topic.create(1)
+    topic.send_batch([str(number + 1) for number in range(count)])
+    return topic.name
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("words", "count", "taken"),
+    [([], 5, 3), ([], 5, 1), (["-f"], 3, 3), (["-f"], 105, 100), (["--share"], 5, 3), (["--share"], 1, 1)],
+)
+def test_ctrl_c_does_not_commit_the_line_in_progress(cli, node, client, words, count, taken):
+    """The line may be the first, the newest, or the last of a batch."""
+    name = numbers(client, count)
+    with start(node, name, "-g", name, *words) as process:
+        take_lines(process, taken)
+        process.send_signal(signal.SIGINT)
+        process.stdout.close()
+        process.wait(HANG_S)
+    assert cli("consume", name, "-g", name).lines == [str(number) for number in range(taken, count + 1)]
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(("taken", "rest"), [(1, "2345"), (3, "345"), (5, "")])
+def test_a_reader_that_exits_gets_its_last_line_again_unless_that_was_its_first_or_the_end(cli, node, client, taken, rest):
+    name = numbers(client, 5)
+    with start(node, name, "-g", name) as process:
+        take_lines(process, taken)
+        process.stdout.close()
+        assert process.wait(HANG_S) == 0
+    assert cli("consume", name, "-g", name).lines == list(rest)
+
+
+@pytest.mark.slow
+def test_an_erased_record_is_not_committed_before_the_line_in_progress(cli, node, client):
+    name = numbers(client, 2)
+    client.topic(name).send("erased", key="ann")
+    client.erase("ann", name)
+    with start(node, name, "-g", name, "-f") as process:
+        take_lines(process, 2)
+        wait_for(lambda: [record.text for record in client.group(name).read(name)][:1] != ["1"])
+        process.kill()
+    assert [record.text for record in client.group(name).read(name)][:1] == ["2"]
+
+
+@pytest.mark.slow
+def test_a_rebalance_repeats_no_line(node, client):
+    name = numbers(client, 2)
+    with start(node, f"{name}*", "-g", name, "--share", "--format", r"%v\n") as process:
+        take_lines(process, 2)
+        client.topic(f"{name}.new").send("3")
+        line = take_lines(process, 1)
+        process.terminate()
+    assert line == ["3"]
+
+
+@pytest.mark.parametrize(("idle_s", "is_delivered"), [(0, True), (HANG_S, False)])
+def test_the_newest_line_is_committed_after_an_idle_time(monkeypatch, idle_s, is_delivered):
+    monkeypatch.setattr(consume_pipe, "_IDLE_S", idle_s)
+    monkeypatch.setattr(consume_pipe, "write_until_read", lambda _descriptor, text: [len(text)])
+    monkeypatch.setattr(consume_pipe, "has_no_reader", lambda _descriptor, _wait_s: False)
+    turn = Mock(is_handling=False, end=Mock(is_set=False))
+    pipe = consume_pipe.PipeDelivery(1, lambda _records: [b"1\n"])
+    pipe.write(turn, [Mock(is_erased=False)])
+    pipe.before_commit(Mock(turn=turn, stopped=Mock(is_set=False)), is_last=False)
+    assert pipe.delivered == is_delivered
 
 
 @pytest.mark.slow
