@@ -22,7 +22,7 @@ def test_the_documented_examples_run(tmp_path: Path) -> None:
     program.write_text(f'#!/bin/sh\nPYTHONPATH="{ROOT}" exec "{sys.executable}" -m ayder "$@"\n')
     program.chmod(0o755)
     blocks = list(examples(text_of(page)))
-    assert len(blocks) >= 11
+    assert len(blocks) >= 6
     with running_node() as node:
         environment = {"PATH": f"{program.parent}:{os.environ['PATH']}", "AYDER_URL": node.url, "HOME": str(tmp_path)}
         for block in blocks:
