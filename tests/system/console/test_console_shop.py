@@ -197,7 +197,7 @@ def test_avro_is_produced_decoded_and_searched(browser, shop, snap):
     payment = '{"order":9007199254740993,"customer":"Åsa","amount":%s,"paid_at":"2026-03-01T09:30:00.000Z","voucher":null}'
     browser.fill("Value", payment % "1.005")
     browser.click("button", "Produce")
-    browser.see("$.amount: the number does not fit")
+    browser.see("$.amount: the fraction is too long")
     browser.errors.remove(next(error for error in browser.errors if "422" in error))
     browser.fill("Value", payment % "12.50")
     browser.click("button", "Produce")
