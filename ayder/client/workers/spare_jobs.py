@@ -29,6 +29,8 @@ MIN_LEASE_S = 5.0
 """Workers with shorter leases take no spare jobs, because a release could delay the renewal of a running job for too long."""
 MIN_ATTEMPTS = 3
 """A job that has lost one attempt to a kill can then still fail once."""
+LEASES_BEFORE_EXPIRY = 2
+"""One for the worker that is killed, and as long again for its successor to reach the job."""
 _FIRST_JOBS = 10
 """Each epoch begins with this many jobs without spare ones, so that a worker whose jobs often fail seldom has any to release."""
 _MAX_EXPIRES_S = 366 * 86_400

@@ -6,8 +6,9 @@ leases. It acknowledges the jobs whose output is stored in one request (``acks.p
 The finished jobs of a batch with spare jobs (``spare_jobs.py``) always come here. Any other job comes only while its output is
 in a producer's buffer, so that the records of several jobs share a request. It waits in its slot instead in these cases:
 
-* It has fewer than ``SPARE_ATTEMPTS`` left, or the queue's settings are unknown. A kill costs every leased job an attempt.
-* It is a task that could expire before a kill has ended its lease.
+* It is not on its first attempt of at least ``MIN_ATTEMPTS``. A kill costs every leased job an attempt.
+* It could expire within two leases: as a task, or because the queue's oldest job is that close to the topic's time limit.
+* The settings of the queue or the topic are unknown.
 * Its queue is ordered by partition, where later jobs must not run before its outcome is known.
 * ``MAX_WAITING_JOBS`` are waiting already.
 """
@@ -31,10 +32,9 @@ from ayder.client.workers.job_batch import RELEASE_S
 from ayder.client.workers.job_source import J
 from ayder.client.workers.lease_requests import before_pauses, renew_if_due, send_receipts
 from ayder.client.workers.receiver import Receiver
+from ayder.client.workers.spare_jobs import LEASES_BEFORE_EXPIRY, MIN_ATTEMPTS
 
 MAX_WAITING_JOBS = 1000
-SPARE_ATTEMPTS = 2
-"""After a kill, a job that was waiting can still fail once without becoming a dead letter."""
 MAX_LINGER_S = 0.1
 """Maximum time, in seconds, for which a producer's ``linger`` delays a job's acknowledgement."""
 SETTINGS_MAX_AGE_S = 5.0
@@ -82,6 +82,8 @@ class WaitingJobs(Generic[J]):
         self._lock = session.backend.lock()
         self._jobs: dict[J, _Waiting] = {}
         self._max_attempts = 0.0
+        self._safe_until = -math.inf
+        """When the topic's time limit comes too close to the queue's oldest job."""
         self._settings_expire_at = -math.inf
 
     @property
@@ -90,11 +92,11 @@ class WaitingJobs(Generic[J]):
 
     def offer(self, job: J, output: Output) -> Plan[bool]:
         """Take over a job from its slot if it may wait here, and return whether it does."""
-        if job.partitions is not None:
+        if job.partitions is not None or job.attempt > 1:
             return False
         if self._now() >= self._settings_expire_at:
-            yield from self._ask_for_max_attempts(job)
-        if job.attempt + SPARE_ATTEMPTS > job.attempt_limit(self._max_attempts):
+            yield from self._ask_for_settings(job)
+        if job.attempt_limit(self._max_attempts) < MIN_ATTEMPTS or self._now() >= self._safe_until:
             return False
 
         with self._lock:
@@ -123,10 +125,16 @@ class WaitingJobs(Generic[J]):
         if self.background is not None and not self.background.is_abandoned:
             yield from self._run(self._jobs)
 
-    def _ask_for_max_attempts(self, job: J) -> Plan[None]:
-        self._settings_expire_at = self._now() + SETTINGS_MAX_AGE_S
+    def _ask_for_settings(self, job: J) -> Plan[None]:
+        asked_at = self._now()
+        self._settings_expire_at = asked_at + SETTINGS_MAX_AGE_S
+        timeout = min(1.0, job.renewal.timeout / 4)
         with suppress(AyderError):
-            settings = yield from self._receiver.settings(min(1.0, job.renewal.timeout / 4))
+            settings = yield from self._receiver.settings(timeout)
+            time_limit_s = yield from self._receiver.time_limit_s(timeout)
+            # A job's own timestamp may be its producer's, whereas retention goes by the time of storage.
+            oldest_s = (settings["oldest_ms"] or 0) / 1000
+            self._safe_until = asked_at + time_limit_s - oldest_s - LEASES_BEFORE_EXPIRY * self._receiver.lease
             self._max_attempts = settings["max_attempts"] or math.inf
 
     def _ensure_running(self) -> bool:

@@ -98,16 +98,23 @@ def test_results_that_exceed_a_request_are_split(tasks, transactions, monkeypatc
     assert sum(transactions) == stored_results(tasks) == JOBS
 
 
-def test_a_job_that_could_expire_after_a_kill_waits_for_its_output_in_its_slot(tasks, ayder):
+@pytest.mark.parametrize(
+    ("options", "other_task"), [({"expires": 2 * LEASE_S}, {}), ({"max_attempts": 2}, {}), ({}, {"max_attempts": 2})], ids=str
+)
+def test_a_job_that_a_kill_could_harm_waits_for_its_output_in_its_slot(tasks, ayder, options, other_task):
     output = ayder.topic(f"{tasks.name}-output")
     output.create(1)
     producer = output.producer(linger=3600)
     stored = []
 
-    @tasks.task(expires=2 * LEASE_S)
+    @tasks.task(**options)
     def forward():
         stored.append(len(list(output.read())))
         producer.send("done")
+
+    @tasks.task(queue="other", **other_task)
+    def other():
+        pass
 
     tasks.deploy()
     for _ in range(3):

@@ -17,7 +17,7 @@ from ayder.client.requests.retry_policy import RetryPolicy
 from tests.client.job_queues import dead, queue_of, remaining
 from tests.client.output_handlers import REJECTED, forward, forward_through_pool, producer_for
 from tests.client.renewals import renew_every
-from tests.support.waiting import wait_for
+from tests.support.waiting import LONG_LEASE_S, wait_for
 
 pytestmark = pytest.mark.slow
 
@@ -116,11 +116,30 @@ def meanwhile(link, function, *arguments, **options):
 )
 def test_a_job_keeps_its_lease_until_its_output_is_stored(ayder, link, monkeypatch, mode, settings, started):
     """Later jobs start meanwhile, unless a kill could then leave the waiting ones with less than two attempts."""
+    check_started_jobs(link, monkeypatch, mode, *relay(ayder, "abcd", **settings), started)
+
+
+def test_a_job_keeps_its_slot_after_its_first_attempt(ayder, link, monkeypatch):
+    queue, output = relay(ayder, "abcd")
+    with ExitStack() as blocks:
+        for job in queue.jobs(follow=False):
+            blocks.enter_context(job).retry()
+    check_started_jobs(link, monkeypatch, "run", queue, output, 1)
+
+
+@pytest.mark.parametrize(("leases", "keep_unfinished", "started"), [(2, False, 1), (3, False, 4), (2, True, 4)])
+def test_a_job_keeps_its_slot_if_retention_could_delete_it(ayder, link, monkeypatch, leases, keep_unfinished, started):
+    queue, output = relay(ayder, "abcd")
+    ayder.topic(queue.topic).set_retention(ttl_ms=round(leases * LONG_LEASE_S * 1000), keep_unfinished=keep_unfinished)
+    check_started_jobs(link, monkeypatch, "run", queue, output, started)
+
+
+def check_started_jobs(link, monkeypatch, mode, queue, output, started):
+    """Check how many of four jobs start while no output can be stored, and that all are finished afterwards."""
     renewals = []
     execute = RetryPolicy.execute
     monkeypatch.setattr(RetryPolicy, "execute", lambda self, call: renewals.append(call.is_renewal) or execute(self, call))
     renew_every(monkeypatch, 0.02)
-    queue, output = relay(ayder, "abcd", **settings)
     producer = output.producer(linger=NEVER_S)
     with meanwhile(link, run, queue, mode, lambda job: producer.send(job.value)):
         wait_for(lambda: len(producer.unsent) >= started)
