@@ -27,7 +27,7 @@ from ayder.streams.aggregation.json_rows import encode, stored_text_of, text_of
 from ayder.streams.continuous.group_state import key_values_of
 from ayder.streams.continuous.spec import StreamJoin, StreamQuery, key_paths
 from ayder.streams.fields.expressions import MISSING, getter
-from ayder.streams.fields.field_names import measure_names
+from ayder.streams.fields.field_names import field_names, measure_names
 
 _KEY_FIELD: Final = re.compile(rb"((?:[^|\\]|\\.)*)(?:\||$)")  # one field of a row's key: "|" separates fields, "\" escapes
 _ESCAPED: Final = re.compile(rb"\\(.)")
@@ -152,6 +152,16 @@ def clean_measures(row: bytes, in_measures: Mapping[str, ErasedKeys]) -> bytes |
         elif erased.matches_value(result):
             cleaned[name] = None
     return encode(record | cleaned) if cleaned else None
+
+
+def may_be_cleaned_row(row: bytes, spec: StreamQuery | StreamJoin) -> bool:
+    """Return whether a row has the query's groups and measures, among them one that ``clean_measures`` may have changed."""
+    shown = shown_fields(spec)
+    if isinstance(spec, StreamJoin) or not shown:
+        return False
+    record = _decode_row(row)
+    group = record.get("group", {})
+    return isinstance(group, dict) and list(group) == field_names(spec.aggregate.group_by) and shown.keys() <= record.keys()
 
 
 def _decode_row(row: bytes) -> dict[str, Any]:

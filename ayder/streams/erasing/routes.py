@@ -104,8 +104,8 @@ class Routes:
     def of(self, source: Place) -> list[Route]:
         return self._by_source.get(source, [])
 
-    def into(self, topic_id: int) -> list[Inflow]:
-        return self._by_output.get(topic_id, [])
+    def into(self, output: Place) -> list[Inflow]:
+        return self._by_output.get(output, [])
 
     def foreign(self, places: Iterable[Place]) -> dict[int, list[Inflow]]:
         """For each topic that is made from these places, return the writers that read none of their data, if it has any."""

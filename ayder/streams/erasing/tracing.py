@@ -36,7 +36,14 @@ from ayder.model.runs import decode_headers
 from ayder.schemas.errors import SpecRefused
 from ayder.schemas.registry import SchemaRegistry
 from ayder.streams.continuous.erased_rows import RowCleaner
-from ayder.streams.continuous.erased_values import ErasedKeys, clean_measures, shown_fields, split_key, stored_fields
+from ayder.streams.continuous.erased_values import (
+    ErasedKeys,
+    clean_measures,
+    may_be_cleaned_row,
+    shown_fields,
+    split_key,
+    stored_fields,
+)
 from ayder.streams.continuous.erasure_notes import Reason
 from ayder.streams.continuous.join import ContinuousJoin
 from ayder.streams.continuous.key_fields import KeyFields, key_fields, row_key_paths, texts_in
@@ -481,10 +488,21 @@ class Tracer:
         pages = state_pages(self._state.kv, prefix)
         if not is_grouped(spec) and not isinstance(spec, StreamJoin) and len(key_paths(spec)) <= 1:  # the key is the row's
             pages = iter([[entry for key in row_keys if (entry := self._state.kv.get(prefix + key)) is not None]])
+        source_ids = route.link.source_ids[0]
+        has_rival = any(
+            inflow.source_id not in source_ids and isinstance(spec, StreamQuery) and _may_write_same_groups(inflow.route, spec)
+            for inflow in self._routes.into(route.table)
+        )
         examined = 0
         for entries in pages:
             for entry in entries:
-                if entry.version <= route.link.revision and (change := cleaner.change(entry)) is not None:
+                # A row that is newer than the query's deletion is someone else's, unless an earlier erasure has rewritten it.
+                is_newer = entry.version > route.link.revision
+                if (is_newer and not may_be_cleaned_row(entry.value, spec)) or (change := cleaner.change(entry)) is None:
+                    continue
+                if is_newer and has_rival:
+                    self._findings.give_up(route.table, Reason.INDISTINCT)
+                else:
                     self._findings.table_changes[entry.key] = change
             examined += len(entries)
             if examined > MAX_TABLE_ROWS:

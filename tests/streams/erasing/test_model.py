@@ -164,7 +164,7 @@ def without(user, rows):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("seed", [*range(4), *map(in_soak, range(4, 40))])
+@pytest.mark.parametrize("seed", [*range(6), *map(in_soak, range(6, 40))])
 async def test_nothing_of_an_erased_person_remains_and_every_other_row_does(tmp_path, seed):
     chance = random.Random(seed)
     async with running(**SETTINGS, storage__data_dir=str(tmp_path)) as client:
