@@ -129,7 +129,8 @@ class Application:
             await feature.configure(self.nodes)
         await self.take(self.nodes.start_all)
         for feature in self.features:
-            await feature.start()
+            with self.nodes.warnings.during(name_of(feature.start)):
+                await feature.start()
 
     async def take_steps(self, count, *, takes_each=False):
         """Take ``count`` random steps, and with ``takes_each`` also every kind of step once."""

@@ -53,7 +53,7 @@ def count_again(counts, view, segment, log_starts):
     return count_retained(segment, log_starts)
 
 
-def release_as_nack(records, first, count, until_ms=0):
+def release_as_nack(records, first, count, until_ms=0, **_options):
     for offset in range(first, first + count):
         records.release(offset, until_ms)
 

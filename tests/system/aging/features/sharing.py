@@ -215,7 +215,7 @@ class Sharing(Feature):
             self.note_reset({partition})
 
     async def remove_group(self):
-        await self.api("DELETE", PATH)
+        await self.api("DELETE", PATH, force=1)
         self.note_reset(set(self.committed))
         for consumer in self.consumers:
             consumer.may_be_void |= consumer.partitions - self.committed.keys()
