@@ -59,7 +59,7 @@ class QueryLink(msgspec.Struct, frozen=True, tag="query"):
     output_ids: tuple[int, ...]
     late_ids: tuple[int, ...]
     revision: int = _ANY_REVISION
-    """The KV store's revision when the query was deleted. A row with a later version was written by someone else, or by an erasure."""
+    """The KV store's revision when the query was deleted. A later row was written by someone else, or by an erasure."""
 
 
 class Mirror(msgspec.Struct, frozen=True, tag="mirror"):
