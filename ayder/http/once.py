@@ -129,7 +129,7 @@ class _Attempt:
                 if response.error is not None:
                     raise response.error
             except AyderError as error:
-                await self._store_rejection(key, error)
+                await self._store_rejection(key, error)  # noqa: ASYNC120 - a cancelled request has no response
                 raise
             with suppress(AyderError):  # the request has succeeded, and a retry finds whatever went with its command
                 await self._store(key, key.answer_of(msgspec.json.decode(response.body)))
