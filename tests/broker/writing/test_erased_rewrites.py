@@ -205,6 +205,7 @@ async def test_a_new_leader_logs_no_retry_and_still_waits_for_every_copy(tmp_pat
 @pytest.mark.slow
 async def test_lookups_end_once_the_keys_from_before_the_erasure_are_forgotten(tmp_path, monkeypatch):
     monkeypatch.setattr(retries, "_LOOKUPS_PER_CHECK", 2)
+    monkeypatch.setattr("ayder.broker.writing.proposals.FLOOR_LEVEL", 0)  # later levels keep far more keys
     lookups, find = [], IdempotencyWindow.find
     monkeypatch.setattr(IdempotencyWindow, "find", lambda *arguments: lookups.append(1) or find(*arguments))
     async with node_on_disk(tmp_path, **AT_LEVEL_0) as client:  # a window has five keys

@@ -17,6 +17,7 @@ TOKENS = [
     "*", "admin", "metrics", "schemas", "schemas:read", "schemas:write", "produce", "consume", "read", "kv", "read:red-*",
     "produce:red-*", "consume:red-*", DATA, f"{DATA},admin", f"{DATA},schemas:read", f"{DATA},schemas:write",
 ]  # fmt: skip
+NEW_ROUTES = ("/encode-batch",)
 ANONYMOUS = ["read:red-*", "admin", f"{DATA},schemas:read"]
 
 
@@ -28,7 +29,8 @@ def forced(requests):
 
 
 def all_requests():
-    routes = sorted(PROTECTED, key=lambda route: (route.method == "DELETE", route.template == "/broker/topics/{topic}"))
+    released = [route for route in PROTECTED if not route.template.endswith(NEW_ROUTES)]
+    routes = sorted(released, key=lambda route: (route.method == "DELETE", route.template == "/broker/topics/{topic}"))
     valid = [request for route in routes for team in TEAMS for request in forced(two_teams.requests_of(route, team))]
     malformed = [(method, target, b"{") for method, target, body in valid if body]
     misnamed = [(method, target.replace("blue-", "%20"), body) for method, target, body in valid if "blue-" in target]
