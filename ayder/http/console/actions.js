@@ -89,11 +89,14 @@ export function closeDialogs() {
  * once, and whoever confirms before they appear is asked again.
  */
 export async function askToConfirm(question, consequence, verb, { details = [], ...options } = {}) {
-  const further = h("div");
+  const further = h("div", { "aria-busy": "true" });
   const explain = (error) => h("p", {}, `What else this affects cannot be checked: ${error.message}.`);
   const found = Promise.resolve(details)
     .catch(explain)
-    .then((elements) => show(further, elements));
+    .then((elements) => {
+      show(further, elements);
+      further.removeAttribute("aria-busy");
+    });
   const ask = () => openDialog(question, [h("p", {}, consequence), further], verb, options);
 
   if (!(await ask())) return false;

@@ -10,7 +10,6 @@ import trio.testing
 
 from ayder.broker.cleaning import erasure
 from ayder.broker.queues.dead_lettering import dead_letters
-from ayder.broker.state.full_key_window import IdempotencyWindow
 from ayder.broker.writing import retries
 from ayder.broker.writing.erased_copies import Copy, without_erased
 from ayder.http.handlers.transaction_plan import Plan
@@ -23,7 +22,7 @@ from tests.broker.segmented_node import node_on_disk
 from tests.streams.stream_requests import COUNT, put
 from tests.support.clocks import Clocks
 from tests.support.erasure import KEY, VALUE, erased, holding
-from tests.support.in_process import AT_LEVEL_0, running
+from tests.support.in_process import running
 from tests.support.sqs import Sqs
 from tests.support.three_nodes import end_wait_for_copies, name_of, three_nodes, withhold_copies
 from tests.support.waiters import Waiter
@@ -205,19 +204,23 @@ async def test_a_new_leader_logs_no_retry_and_still_waits_for_every_copy(tmp_pat
 @pytest.mark.slow
 async def test_lookups_end_once_the_keys_from_before_the_erasure_are_forgotten(tmp_path, monkeypatch):
     monkeypatch.setattr(retries, "_LOOKUPS_PER_CHECK", 2)
-    monkeypatch.setattr("ayder.broker.writing.proposals.FLOOR_LEVEL", 0)  # later levels keep far more keys
-    lookups, find = [], IdempotencyWindow.find
-    monkeypatch.setattr(IdempotencyWindow, "find", lambda *arguments: lookups.append(1) or find(*arguments))
-    async with node_on_disk(tmp_path, **AT_LEVEL_0) as client:  # a window has five keys
+    clocks = Clocks().use(monkeypatch)
+    lookups, first_use = [], retries._first_use
+    monkeypatch.setattr(retries, "_first_use", lambda *arguments: lookups.append(1) or first_use(*arguments))
+    async with node_on_disk(tmp_path) as client:
 
         async def lookups_of(idempotency_key):
             lookups.clear()
             await client.post(f"/broker/topics/t/produce?partition=0&idempotency_key={idempotency_key}", b"v")
             return len(lookups)
 
-        assert [await lookups_of(f"a{n}") for n in range(5)] == [1] * 5
+        assert [await lookups_of(f"a{n}") for n in range(5)] == [0] * 5
         await client.post("/broker/erase", {"keys": [NAME], "topics": ["t"]})
-        assert [await lookups_of(f"b{n}") for n in range(9)] == [2] * 6 + [1] * 3
+        assert [await lookups_of(f"b{n}") for n in range(5)] == [1] * 5
+        clocks.pass_ms(86_400_000)
+        later = [await lookups_of(f"c{n}") for n in range(300)]  # more than a page, the unit in which keys are released
+        assert later == sorted(later, reverse=True)
+        assert later[-20:] == [0] * 20
 
 
 # -- copies in progress ---------------------------------------------------------------------------------------------

@@ -178,6 +178,8 @@ class Browser:
         One script both finds and clicks the element, because the layout could shift before a mouse event arrived.
         If a link wraps, the centre of its first line counts, because that of the whole link may lie between two lines.
         """
+        if selector.startswith("dialog"):
+            self._wait_for_consequences()
         self.until(
             f"(() => {{ const one = [...document.querySelectorAll({json.dumps(selector)})]"
             f".find((one) => one.checkVisibility() && one.innerText.includes({json.dumps(text)}));"
@@ -187,12 +189,18 @@ class Browser:
             " if (!one.contains(top)) return false; one.click(); return true; })()"
         )
 
+    def _wait_for_consequences(self) -> None:
+        """A dialog that is confirmed before it has listed them asks again."""
+        self.until("!document.querySelector('dialog [aria-busy]')")
+
     def type(self, text: str) -> None:
         """Type into the focused element, replacing any selection."""
         self.send("Input.insertText", text=text)
 
-    def press(self, key: str, *, control: bool = False) -> None:
+    def press(self, key: str, *, control: bool = False, at_once: bool = False) -> None:
         """Press one key, given as a character or as a name in ``_KEYS``."""
+        if key == "Enter" and not at_once:
+            self._wait_for_consequences()
         code, text = _KEYS[key] if key in _KEYS else (ord(key.upper()), key)
         event = {"key": key, "windowsVirtualKeyCode": code, "modifiers": 2 if control else 0}
         self.send("Input.dispatchKeyEvent", type="keyDown", text="" if control else text, **event)

@@ -341,7 +341,7 @@ def test_deleting_a_shared_group_lists_its_queues(browser: Browser, node: Node) 
     browser.evaluate(HOLD_QUEUE_LIST)
     browser.click("button", "Delete group")
     browser.type("shared")
-    browser.press("Enter")
+    browser.press("Enter", at_once=True)
     browser.until("!document.querySelector('dialog')")
     browser.evaluate("releaseQueueList()")
     browser.see("ayder queue rm TOPIC shared")  # the first confirmation came before the list
