@@ -98,6 +98,20 @@ async def test_a_backlog_that_keeps_growing_is_reported_until_it_is_packed(virtu
 
 
 @pytest.mark.slow
+async def test_a_growing_backlog_that_is_too_small_to_pack_is_not_reported(virtual_time, tmp_path, clocks, monkeypatch):
+    monkeypatch.setattr("ayder.broker.cleaning.packing._MIN_EARLY_BYTES", 8 << 20)
+    async with node_on_disk(tmp_path, storage__pack_after_ms=1000) as client:
+        limit_free_space(client, monkeypatch, lambda: 1000)
+        for _ in range(8):
+            await write(client, 3, 40_000)
+            clocks.pass_ms(10_000)
+            await trio.sleep(10)
+        backlog = client.node.cleaner.packer.backlog
+        assert backlog.keeps_growing and backlog.size_bytes > 400_000
+        assert (await client.get("/ready"))["warnings"] == []
+
+
+@pytest.mark.slow
 async def test_one_burst_after_a_quiet_period_is_not_reported(virtual_time, tmp_path, clocks):
     async with node_on_disk(tmp_path, storage__pack_after_ms=1000) as client:
         await trio.sleep(45)

@@ -199,6 +199,20 @@ def test_a_lost_record_fails_the_run(cli: Cli, node: str, monkeypatch: pytest.Mo
 
 
 @pytest.mark.slow
+def test_a_run_that_ends_with_leased_jobs_cleans_up(cli, node, monkeypatch):
+    request = QueueJob.request
+
+    def never_acknowledge(job, slot):
+        parts = request(job, slot)
+        return None if parts is None or parts[0].endswith(b"/ack") else parts
+
+    monkeypatch.setattr(QueueJob, "request", never_acknowledge)
+    result = cli("bench", "queue", "--records", "100", "-d", "20s", "-c", "1")
+    assert result.code == 0, result.err
+    assert [name for name in cli("group", "ls").lines if name.startswith("bench-")] == []
+
+
+@pytest.mark.slow
 @pytest.mark.parametrize("command", ["kv --keys 2", "queue --records 100"])
 def test_a_lost_response_during_the_clean_up_does_not_cost_the_result(cli, node, monkeypatch, command):
     def lose_each_first_deletion(transport, request):

@@ -77,6 +77,16 @@ async def test_rows_that_either_source_may_have_written_are_kept_and_reported(cl
     assert len(await records_of(client, "out")) == 3
 
 
+async def test_a_row_that_another_source_may_have_written_to_a_deleted_query_s_table_is_kept_and_reported(client):
+    aggregate = {"group_by": ["shop"], "measures": [{"op": "last", "field": "user"}]}
+    await query(client, "first", "orders", {"kv": "g"}, aggregate=aggregate)
+    await client.call("DELETE", "/streams/first", ok=200)
+    await send(client, order(7, 2, 5), topic="other")
+    await query(client, "second", "other", {"kv": "g"}, aggregate=aggregate)
+    assert "cannot be told" in (await begin(client, 7))["incomplete"]
+    assert (await table(client, "g"))["shop=2"]["last_user"] == 7
+
+
 @pytest.mark.parametrize("topics", ["*", ["visits"]])
 @pytest.mark.parametrize(("ann", "bob"), [("ann@x.org", "bob@x.org"), (7001001, 8002002)])
 async def test_no_measure_keeps_the_key(client, tmp_path, topics, ann, bob):
