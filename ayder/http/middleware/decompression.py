@@ -18,6 +18,7 @@ import attrs
 from ayder.http.execution.awaiting import response_of
 from ayder.http.execution.threads import Threads, parse_in_thread
 from ayder.http.messages import HandlerResult, Request, Response, Work
+from ayder.http.middleware.unrecognised import require_no_body
 from ayder.http.parsing.content_codings import coding_of, decompress, decompress_small
 from ayder.http.router import Body, Match, Route
 from ayder.model.errors import AyderError, ErrorCode
@@ -59,7 +60,9 @@ class BodyFormats:
         coding = coding_of(headers[_CODING]) if _CODING in headers else ""
         if not coding:
             return match
-        return Match(attrs.evolve(route, handler=partial(self._handle_compressed, route, coding)), match.parameters)
+        # Even an endpoint that takes no body accepts an empty one, which can only be recognised after decompression.
+        wrapper = attrs.evolve(route, handler=partial(self._handle_compressed, route, coding), takes_body=True)
+        return Match(wrapper, match.parameters)
 
     def _handle_compressed(
         self, route: Route, coding: str, context: Any, request: Request, parameters: tuple[bytes, ...]
@@ -96,3 +99,5 @@ def _replace_body(request: Request, content: bytes, match: Match) -> None:
     request.route = match
     request.body = content
     request.headers = {name: value for name, value in request.headers.items() if name != _CODING}
+    if not match.route.takes_body and match.route.scope is not None:
+        require_no_body(content)
