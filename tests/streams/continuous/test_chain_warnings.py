@@ -14,6 +14,7 @@ from tests.support.in_process import running
 GROUPS = {"aggregate": {"group_by": ["k"]}}
 SUM = {"aggregate": {"measures": [{"op": "sum", "field": "count"}]}}
 MAXIMUM = {"aggregate": {"measures": [{"op": "max", "field": "count"}]}}
+MEDIAN = {"aggregate": {"measures": [{"op": "p50", "field": "count"}]}}
 DAILY = GROUPS | {"window": {"type": "day"}}
 COPY = {}
 ERRORS = COUNT | {"filter": {"field": "error", "op": "exists"}, "idle_ms": 0}
@@ -25,8 +26,9 @@ ERRORS = COUNT | {"filter": {"field": "error", "op": "exists"}, "idle_ms": 0}
     ("chain", "outcome"),
     [
         ([GROUPS, SUM], "refused"),
-        ([GROUPS, GROUPS], "warned"),
-        ([SUM, DAILY], "warned"),
+        ([GROUPS, GROUPS], "refused"),
+        ([SUM, DAILY], "refused"),
+        ([GROUPS, MEDIAN], "refused"),
         ([GROUPS | {"window": {"type": "all", "time_field": "at"}}, SUM], "refused"),
         ([DAILY | {"into": {"changes": True}}, SUM], "refused"),
         ([GROUPS, COPY, COPY, SUM], "refused"),
@@ -37,7 +39,7 @@ ERRORS = COUNT | {"filter": {"field": "error", "op": "exists"}, "idle_ms": 0}
         ([GROUPS, DAILY | MAXIMUM, SUM], None),
     ],
 )
-async def test_the_query_that_completes_a_sum_of_running_totals_is_refused(chain, outcome, order):
+async def test_the_query_that_completes_a_sum_or_count_of_running_totals_is_refused(chain, outcome, order):
     outcomes = []
     async with running() as client:
         for number in range(len(chain)):

@@ -111,7 +111,8 @@ async def test_a_measure_that_shows_the_key_holds_it_for_the_next_query(client):
     measures = [{"op": op, "field": "user"} for op in ("first", "last")]
     await query(client, "g", "orders", {"topic": "g"}, aggregate={"group_by": ["shop"], "measures": measures})
     await query(client, "copy", "g", {"topic": "copy"})
-    await query(client, "h", "copy", {"kv": "h"}, aggregate={"group_by": ["first_user"]})
+    aggregate = {"group_by": ["first_user"], "measures": [{"op": "max", "field": "count"}]}
+    await query(client, "h", "copy", {"kv": "h"}, aggregate=aggregate)
     await erase(client, 7)
     assert list(await table(client, "h")) == ["first_user=1"]
 
