@@ -26,17 +26,34 @@ def add_long_header(request: Request) -> None:
     request.headers = {_LONG_HEADER: b"1", **request.headers}
 
 
+def read_parameter(query: Query) -> bool | None:
+    """Return the value of ``tombstone``, or ``None`` if the query does not have it."""
+    return TOMBSTONE.read(query) if query.text(TOMBSTONE.name) else None
+
+
+def require_agreement(headers: dict[bytes, bytes], parameter: bool | None = None) -> None:
+    """Reject a request that asks for a tombstone in one way, and for an update in another."""
+    choices = {parameter}
+    if PLAIN_HEADER in headers:
+        choices.add(_is_set(headers[PLAIN_HEADER]))
+    if _LONG_HEADER in headers:  # it makes a tombstone with any value
+        choices.add(True)
+    if choices >= {True, False}:
+        raise invalid(TOMBSTONE.name, "the request both asks for a tombstone and turns it off; remove one of the two")
+
+
 def lacks_long_header(headers: dict[bytes, bytes]) -> bool:
     """Return whether the plain header asks for a tombstone, and the long one does not."""
+    require_agreement(headers)
     return _is_set(headers.get(PLAIN_HEADER)) and _LONG_HEADER not in headers
 
 
 def protect_from_older_leader(context: ProduceContext, request: Request) -> None:
     """On a follower, make sure that the leader stores a tombstone if a request asks for one, whichever release it runs."""
-    is_tombstone = _is_set(request.header(PLAIN_HEADER)) or (
-        b"tombstone" in request.query and TOMBSTONE.read(Query(request.query))
-    )
+    parameter = read_parameter(Query(request.query)) if b"tombstone" in request.query else None
+    is_tombstone = _is_set(request.header(PLAIN_HEADER)) or parameter
     if is_tombstone and context.on_node().broker.state.level < LEVEL_9:
+        require_agreement(request.headers, parameter)
         add_long_header(request)
         # A redirect cannot add that header to the client's request.
         request.route = Match(attrs.evolve(request.route.route, always_forward=True), request.route.parameters)

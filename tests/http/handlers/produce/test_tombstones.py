@@ -32,6 +32,10 @@ async def test_each_way_stores_the_header_once(storage):
         ("?key=ann&tombstone", {}),
         ("?key=ann&tombstone=", {}),
         ("?key=ann", {b"ayder-tombstone": b""}),
+        ("?key=ann&tombstone=0", {b"ayder-tombstone": b"1"}),
+        ("?key=ann&tombston%65=false", {LONG_HEADER: b"1"}),
+        ("?key=ann&tombstone=1", {b"ayder-tombstone": b"0"}),
+        ("?key=ann", {b"ayder-tombstone": b"0", LONG_HEADER: b"1"}),
         ("-ndjson?key=ann&tombstone=1", {}),
         ("-ndjson?key=ann", {b"ayder-tombstone": b"1"}),
     ],
@@ -62,5 +66,6 @@ async def test_a_follower_forwards_the_long_header_for_as_long_as_its_leader_may
             for query, headers in SHORT_WAYS:
                 await follower.call("POST", f"{PRODUCE}?key=ann{query}", headers=headers, ok=status)
         await follower.call("POST", f"{PRODUCE}?key=ann", ok=307)
+        await follower.call("POST", f"{PRODUCE}?key=ann&tombstone=0", headers={b"ayder-tombstone": b"1"}, ok=400)
         assert [request.header(LONG_HEADER) for request in received if request.method == "POST"] == [b"1"] * len(SHORT_WAYS)
         assert await stored_headers(cluster.leader) == [TOMBSTONE] * len(SHORT_WAYS)
