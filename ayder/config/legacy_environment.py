@@ -87,9 +87,13 @@ def translate(environ: Mapping[str, str], host_name: str = "") -> LegacySettings
     _translate_auth(present, result)
     if "RF_HA_NODE_ID" in present:
         result.settings["raft.node_id"] = (present["RF_HA_NODE_ID"], "RF_HA_NODE_ID")
-    is_member = present.get("RF_HA_ENABLED") == "1"
+    enabled = present.get("RF_HA_ENABLED", "0")
+    is_member = enabled == "1"
     if is_member:
         _translate_member(present, host_name or present.get("HOSTNAME", ""), result)
+    elif enabled.lower() not in ("0", "false", "no", "off"):
+        # Taking "true" for 1 would put a node that has run standalone into a cluster, with data of its own.
+        result.errors.append(f"environment RF_HA_ENABLED: must be 1 for a cluster member or 0 for a standalone node: {enabled!r}")
     _translate_log_level(present, result)
     _reject_read_only(present, result)
     _warn_of_ignored(present, SUPPORTED | MEMBER_NAMES if is_member else SUPPORTED, result)
@@ -263,7 +267,7 @@ def _reject_read_only(present: Mapping[str, str], result: LegacySettings) -> Non
 
 def _warn_of_ignored(present: Mapping[str, str], supported: set[str], result: LegacySettings) -> None:
     ignored = sorted(name for name in present if LEGACY_NAME.fullmatch(name) and name not in supported)
-    if "RF_HA_NODES" in ignored or present.get("RF_HA_ENABLED", "0") not in ("0", "1"):
-        result.warnings.append("RF_HA_ENABLED is not exactly 1, so this node runs standalone, not as a cluster member")
+    if "RF_HA_NODES" in ignored:
+        result.warnings.append("RF_HA_ENABLED is not 1, so this node runs standalone, not as a cluster member")
     if ignored:
         result.warnings.append(f"these variables of the C implementation are not supported and are ignored: {', '.join(ignored)}")

@@ -190,8 +190,14 @@ def test_legacy_tls_variables() -> None:
     assert load_config({}, OLD_MEMBER | files | {"RF_HA_TLS": "0"}, None).cluster.tls_ca == ""
 
 
-@pytest.mark.parametrize("enabled", ["0", "true", "2", ""])
-def test_rf_ha_enabled_must_be_exactly_1_and_other_values_warn(enabled: str) -> None:
+@pytest.mark.parametrize("enabled", ["true", "YES", "on", "2", "1 ", '"1"'])
+def test_an_unclear_rf_ha_enabled_is_rejected(enabled: str) -> None:
+    (found,) = config_errors(environ=OLD_MEMBER | {"RF_HA_ENABLED": enabled})
+    assert found.startswith("environment RF_HA_ENABLED: must be 1")
+
+
+@pytest.mark.parametrize("enabled", ["0", "false", "No", "OFF", ""])
+def test_a_node_with_clustering_turned_off_runs_standalone(enabled: str) -> None:
     config = load_config({}, OLD_MEMBER | {"RF_HA_ENABLED": enabled, "RF_HA_TLS": "1", "RF_HA_SYNC_MODE": "9"}, None)
     assert config.cluster == Config().cluster
     alone, ignored = config.warnings
