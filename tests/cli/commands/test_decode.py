@@ -64,6 +64,29 @@ def test_a_copy_that_may_change_meaning_warns_even_if_quiet(cli, node, encoding,
 
 
 @pytest.mark.slow
+@pytest.mark.parametrize(("source", "target"), [("avro-json", "plain-json"), ("plain-json", "avro-json")])
+def test_a_copy_between_json_encodings_is_refused_if_it_would_change_a_value(cli, node, source, target):
+    def copy(into, *options):
+        return cli("produce", into, "--json", stdin=cli("consume", f"from-{source}", "-o", "json", *options).out)
+
+    schema = {"type": "record", "name": "File", "fields": [{"name": "blob", "type": "bytes"}]}
+    with Client(node, token="dev") as client:
+        client.api("PUT", "/schemas/file", {"type": "avro", "schema": schema})
+        for name, encoding in {f"from-{source}": source, f"like-{source}": source, f"to-{target}": target}.items():
+            client.topic(name).create(1, schema={"name": "file", "encoding": encoding})
+        client.topic(f"from-{source}").send_batch([{"blob": ""}, {"blob": "abcd"}])
+    originals = cli("consume", f"from-{source}", "--decode").documents
+
+    result = copy(f"to-{target}")
+    assert result.code == 1 and f"record 0:1 of from-{source} would change its meaning" in result.err
+    assert not cli("consume", f"to-{target}").out
+
+    assert copy(f"to-{target}", "-n", "1").code == copy(f"like-{source}").code == 0
+    assert cli("consume", f"to-{target}", "--decode").documents == originals[:1]
+    assert cli("consume", f"like-{source}", "--decode").documents == originals
+
+
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("encoding", "value", "expected"),
     [("json", b'{"a":{"long":1}}', {"long": 1}), ("binary", b"\2\2", 1)],

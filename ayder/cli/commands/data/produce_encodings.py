@@ -1,0 +1,103 @@
+"""Refuses to copy values between an Avro topic of plain JSON and one of Avro's JSON, if that would change them.
+
+Both encodings accept text such as ``"1250"`` for bytes or a decimal, with different meanings. The output of
+``ayder consume -o json`` does not name its topic, so a possible *source* is any topic with the same schema and the other encoding
+that has the first copied record at its position. The node decodes each batch for such a topic and the new one before it is sent.
+"""
+
+from __future__ import annotations
+
+import json
+from base64 import b64decode, b64encode
+from collections.abc import Iterator
+from contextlib import suppress
+from decimal import Decimal
+from operator import attrgetter
+from typing import Any
+
+from ayder.cli.exit_codes import REFUSED, CommandExit
+from ayder.cli.parsing.record_input import CONSUMED, Batch
+from ayder.cli.remote.listing import paginate
+from ayder.cli.remote.session import Node
+from ayder.cli.requests import path_of
+from ayder.client import Record, Refused
+from ayder.client.value_batches import MAX_VALUE_BYTES, value_batches
+
+
+class EncodingCheck:
+    def __init__(self, node: Node, topic: str) -> None:
+        self._node = node
+        self._topic = topic
+        self._has_searched = False
+        self._sources: list[str] = []
+
+    def checked(self, batch: Batch) -> Batch:
+        """Return the batch, or raise ``CommandExit`` if the topic would read one of its values differently."""
+        if not self._has_searched and (first := next(_records(batch), None)) is not None:
+            self._has_searched = True
+            with suppress(Refused):  # the topic is new, or the token may not describe it
+                self._sources = list(self._find_sources(first))
+        for source in self._sources.copy():
+            changed = next(self._changed_records(source, batch), None)
+            if changed is None:
+                continue
+            if self._has(source, changed):
+                raise CommandExit(
+                    REFUSED,
+                    f"record {changed.partition}:{changed.offset} of {source} would change its meaning in {self._topic}, so its "
+                    "batch was not sent; give both topics the same JSON encoding, or copy with a SQL pipeline",
+                )
+            self._sources.remove(source)  # it is only an earlier copy of the first records
+        return batch
+
+    def _find_sources(self, record: Record) -> Iterator[str]:
+        own = self._node.get("broker", "topics", self._topic).get("schema")
+        if own is None or own["encoding"] == "binary":
+            return
+        others = ("json", "avro-json") if own["encoding"] == "plain-json" else ("plain-json",)
+        for topic in paginate(self._node, "/broker/topics", "topics"):
+            setting = topic.get("schema")
+            if setting and setting["name"] == own["name"] and setting["encoding"] in others and self._has(topic["topic"], record):
+                yield topic["topic"]
+
+    def _has(self, topic: str, record: Record) -> bool:
+        identity = attrgetter("offset", "timestamp_ms", "value")
+        try:
+            stored = list(self._node.client.topic(topic).read(record.offset, partition=record.partition, limit=1))
+        except Refused:
+            return False
+        return list(map(identity, stored)) == [identity(record)]
+
+    def _changed_records(self, source: str, batch: Batch) -> Iterator[Record]:
+        for records in value_batches(_records(batch), attrgetter("value")):
+            originals = self._decode(source, records, positions=[(record.partition, record.offset) for record in records])
+            for record, original, copy in zip(records, originals, self._decode(self._topic, records), strict=True):
+                if original is not None and copy is not None and _differs(original, copy):  # the write rejects an invalid value
+                    yield record
+
+    def _decode(self, topic: str, records: list[Record], **fields: object) -> list[Any]:
+        body = {"values_b64": [b64encode(record.value).decode() for record in records], **fields}
+        response = self._node.client.api("POST", path_of("broker", "topics", topic, "decode"), body, repeatable=True).json()
+        return [json.loads(value.get("json", "null"), parse_float=Decimal) for value in response["values"]]
+
+
+def _records(batch: Batch) -> Iterator[Record]:
+    """Yield the consumed records whose values can be decoded. The node reports invalid lines."""
+    for line in filter(CONSUMED.match, batch.lines):
+        try:
+            fields = json.loads(line)
+            value = fields["value"].encode() if "value" in fields else b64decode(fields["value_b64"])
+            record = Record("", fields["partition"], fields["offset"], fields["timestamp_ms"], b"", value)
+        except (ValueError, LookupError, TypeError, AttributeError, RecursionError):
+            continue
+        if 0 < len(value) <= MAX_VALUE_BYTES:
+            yield record
+
+
+def _differs(first: Any, second: Any) -> bool:
+    """Compare decoded values, apart from the fields that only one has, because the topics may use different versions."""
+    if isinstance(first, dict) and isinstance(second, dict):
+        return any(_differs(first[name], second[name]) for name in first.keys() & second.keys())
+    if isinstance(first, list) and isinstance(second, list):
+        return any(map(_differs, first, second))
+    return bool(first != second)
