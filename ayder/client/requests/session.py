@@ -37,6 +37,8 @@ class Session:
     new_worker_name: Callable[[], str]
     """Returns a new default name for a queue's worker."""
     buffers: WeakValueDictionary[int, Buffer] = field(default_factory=WeakValueDictionary)
+    text_bytes_topics: set[tuple[str, bool]] = field(default_factory=set)
+    """The topics that have passed ``check_bytes``, each with its argument ``converts``."""
 
     def flush(self) -> Plan[None]:
         """Flush the buffers of all producers, and then raise the first failure, if any."""

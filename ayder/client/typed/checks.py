@@ -17,6 +17,7 @@ from functools import lru_cache
 from typing import Any, Final, NamedTuple, TypeVar, get_args, get_type_hints
 from weakref import WeakSet
 
+from ayder.client.typed.text_bytes import Seen, has_text_bytes
 from ayder.client.typed.values import declared_fields, decode, field_names, is_model, to_plain
 
 logger = logging.getLogger("ayder.client")
@@ -44,6 +45,18 @@ def checked_plain(instance: Any) -> object:
 
 def _check_model(model: Any, plain: Any) -> None:
     _reject_masked_secrets(model, _to_json(plain))
+    kind: Any = type(model)
+    if has_text_bytes(kind):
+        Seen.has_text_bytes = True
+
+
+def model_with_text_bytes(value: object) -> type | None:
+    """Return the class of an outermost pydantic model in a value that writes ``bytes`` as text, if there is one."""
+    for path, item, _ in _contents(value):
+        kind: Any = type(item)
+        if is_model(kind) and has_text_bytes(kind) and not any(is_model(owner) for owner, _ in path):
+            return type(item)
+    return None
 
 
 # -- the contents of an instance ----------------------------------------------------------------------------------

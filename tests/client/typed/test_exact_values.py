@@ -1,16 +1,19 @@
 """Decimals, times and bytes survive a topic with a schema, and queries keep their digits."""
 
 import dataclasses
+import uuid
+from collections.abc import Sequence
 from datetime import UTC, datetime
 from decimal import Decimal
-from typing import Any
+from typing import Annotated, Any
 
 import attrs
 import msgspec
 import pydantic
 import pytest
 
-from ayder.client import Client, Record
+from ayder.client import Client, Message, Record
+from ayder.client.typed.text_bytes import has_text_bytes
 from tests.support.server import Server
 
 LONG = "123456789012345678.91"
@@ -83,6 +86,79 @@ def test_an_instance_survives_a_topic_with_a_schema(client, kind, encoding):
     assert tombstone.is_tombstone
     if encoding == "json":
         assert next(iter(topic.read())).json(kind) == kind(**VALUES)
+
+
+class Text(pydantic.BaseModel):
+    blob: bytes
+
+
+class Encoded(pydantic.BaseModel, ser_json_bytes="base64"):
+    blob: bytes
+
+
+@pytest.mark.parametrize(
+    ("kind", "expected"),
+    [
+        *[(kind, True) for kind in (bytes, bytes | None, Sequence[bytes], dict[str, bytes], Text, tuple[Text, Text])],
+        *[(kind, False) for kind in (str, pydantic.Base64Bytes, Encoded, Annotated[bytes, pydantic.Field(exclude=True)])],
+    ],
+)
+@pytest.mark.parametrize("name", ["type", "config", "serialization", "default"])
+def test_a_field_that_pydantic_writes_as_text_is_found(name, kind, expected):
+    assert has_text_bytes(pydantic.create_model("Holder", **{name: (kind, ...)})) == expected
+
+
+def topic_with(client, language, field_type, encoding):
+    """Return a new topic whose schema has only the field ``blob``."""
+    name = uuid.uuid4().hex
+    schemas = {
+        "avro": {"type": "record", "name": "R", "fields": [{"name": "blob", "type": field_type}]},
+        "proto": f'syntax = "proto3"; message R {{ {field_type} blob = 1; }}',
+    }
+    if language:
+        client.api("PUT", f"/schemas/{name}", {"type": language, "schema": schemas[language]})
+    client.topic(name).create(1, schema={"name": name, "encoding": encoding} if language else None)
+    return client.topic(name)
+
+
+def send_by(way, client, topic, value):
+    if way == "producer":
+        with topic.producer() as producer:
+            producer.send(value)
+    elif way == "transaction":
+        with client.transaction() as changes:
+            changes.send(topic.name, value)
+    elif way == "batch":
+        topic.send_batch([Message(value, key="a")])
+    elif way == "schedule":
+        client.schedule(topic.name).put(topic.name, value, every=3600)
+    else:
+        getattr(topic, way)(value)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("language", ["avro", "proto"])
+@pytest.mark.parametrize("way", ["send", "batch", "producer", "transaction", "schedule", "encode"])
+def test_bytes_as_text_are_refused_where_they_would_be_taken_for_base64(client, language, way):
+    topic = topic_with(client, language, "bytes", "binary" if way == "encode" else "json")
+    for value in (Text(blob=b"abcd"), Text(blob=b"efgh"), {"nested": [Text(blob=b"abcd")]}):
+        with pytest.raises(ValueError, match=r"this Text was not sent.*ser_json_bytes"):
+            send_by(way, client, topic, value)
+    assert not list(topic.read())
+    send_by(way, client, topic, Encoded(blob=b"abcd"))
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    "setting", [(None, None, None), ("avro", "bytes", "avro-json"), ("avro", "string", "json"), ("proto", "string", "json")]
+)
+def test_bytes_stay_text_in_other_topics_which_are_looked_up_once(client, setting, monkeypatch):
+    topic = topic_with(client, *setting)
+    topic.send(Text(blob=b"abcd"))
+    with monkeypatch.context() as patch:
+        patch.delattr("ayder.client.operations.base64_topics._takes_base64")
+        topic.send(Text(blob=b"abcd"))
+    assert [(record.text, record.json(Text).blob) for record in topic.read()] == [('{"blob":"abcd"}', b"abcd")] * 2
 
 
 @pytest.mark.slow
