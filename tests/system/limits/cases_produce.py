@@ -74,7 +74,7 @@ def lines_that_are_converted(api, size, storage, form):
     if form == "escapes":
         body = (b'"' + rb"\u0000\n" * (size // 8 - 1) + b'"').ljust(size, b"\n")
     elif form == "utf-16":  # two bytes become three
-        body = ("\ufeff" + "\u20ac" * ((size - 1) // 2)).encode("utf-16-le")
+        body = ("\ufeff" + "\u20ac" * ((size - 3) // 2) + "\n").encode("utf-16-le")
     elif form == "array":
         body = b"[\n" + b'{"a":1},\n' * 99 + b'{"a":"'
         body = body.ljust(size - 3, b"v") + b'"}]'
