@@ -61,6 +61,7 @@ async def test_uncommitted_data_is_limited_only_while_a_disk_is_nearly_full(tmp_
         await trio.sleep(5)
 
         cluster.links[leader].delay_s = 0.1
+        await data.produce(100)  # a leader that still expects fast replication waits for it until its next tick
         node = cluster.leader.node
         before_bytes = node.broker.store.segments()[-1].size_bytes
         async with trio.open_nursery() as nursery:
@@ -70,7 +71,7 @@ async def test_uncommitted_data_is_limited_only_while_a_disk_is_nearly_full(tmp_
             assert (
                 sum(info.size_bytes for info in node.broker.store.segments()) - before_bytes
             ) // 3_000_000 == uncommitted_batches
-        assert len(data.records) == 1 + 5 * 30
+        assert len(data.records) == 2 + 5 * 30
 
 
 async def test_a_leader_that_only_warns_of_its_disk_holds_no_write_back_for_one_full_follower(tmp_path):
