@@ -10,9 +10,12 @@ from tests.http.waiting.clients import KINDS, SQS, node_with_crowd, write
 from tests.support.soak import in_soak
 from tests.support.task_meter import metered
 
-FEW, MANY = 20, 200
+FEW, MANY = 20, 300
 NOISE = (MANY - FEW) * 4 // 5
-"""Tolerance for background work. Any work for each client exceeds it."""
+"""Tolerance for background work, and for a second worker that some schedules wake, which takes about 170 calls.
+
+Any work for each client exceeds it.
+"""
 IDLE_CALLS_NOISE = 3 * (MANY - FEW)
 """The same for the many more calls of an idle minute. Checking each connection once in that time exceeds it."""
 CALLS_PER_HEARTBEAT = {"http1": 32, "http2": 80}
