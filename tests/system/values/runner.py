@@ -13,8 +13,8 @@ from tests.system.values.comparison import is_equal
 from tests.system.values.table import Cell, Outcome
 from tests.system.values.topics import Topic
 
-_ABOUT_EVERY_FIELD = "may change their meaning|Row: in a value of version 1, decoding fails"
-"""The warnings that count although they name no field: that of a copy, and that of a version that cannot read a message."""
+_ABOUT_EVERY_FIELD = "Row: in a value of version 1, decoding fails"
+"""The warning of a version that cannot read a message. It counts although it names no field."""
 
 
 @dataclass(frozen=True)

@@ -167,7 +167,7 @@ DIFFERENCES = (
         ),
     ),
     Difference(
-        "A value that the new topic's setting rejects or cannot decode",
+        "A value that the new topic's setting rejects, cannot decode or would misread",
         "A copy through `ayder consume \\| ayder produce`",
         ERROR,
         (
@@ -177,14 +177,9 @@ DIFFERENCES = (
             "avro_binary,*_json field_removed,renamed copy * *",
             "*_binary,*_json retyped copy * *",
             "avro_binary,*_framed version_moved,other_schema copy * *",
+            "proto_binary other_schema copy * *",
             "avro_binary*,avro_json_framed first_schema copy * *",
         ),
-    ),
-    Difference(
-        "A binary value without framing that also fits the new topic's schema",
-        "A copy",
-        WARNING,
-        ("proto_binary other_schema,retyped copy * old",),
     ),
 )
 

@@ -1,26 +1,29 @@
-"""Refuses to copy values between an Avro topic of plain JSON and one of Avro's JSON, if that would change them.
+"""Refuses to copy values that the new topic would accept, but read with another meaning. That can happen in two ways:
 
-Both encodings accept text such as ``"1250"`` for bytes or a decimal, with different meanings. The output of
-``ayder consume -o json`` does not name its topic, so a possible *source* is any topic with the same schema and the other encoding
-that has the first copied record at its position. The node decodes each batch for such a topic and the new one before it is sent.
+* Plain JSON and Avro's JSON both accept text such as ``"1250"`` for bytes or a decimal, with different meanings.
+* A binary value without framing does not name its schema or version, and may also fit another.
+
+The output of ``ayder consume -o json`` does not name its topic, so a possible *source* is any topic with such a setting that has
+the first copied record at its position. The node decodes each batch for such a topic and the new one before it is sent.
 """
 
 from __future__ import annotations
 
 import json
 from base64 import b64decode, b64encode
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
 from contextlib import suppress
 from decimal import Decimal
 from operator import attrgetter
 from typing import Any
 
+from ayder.cli.commands.data.produce_copy import is_only_version, is_unframed_binary
 from ayder.cli.exit_codes import REFUSED, CommandExit
 from ayder.cli.parsing.record_input import CONSUMED, Batch
 from ayder.cli.remote.listing import paginate
 from ayder.cli.remote.session import Node
 from ayder.cli.requests import path_of
-from ayder.client import Record, Refused
+from ayder.client import Forbidden, Record, Refused
 from ayder.client.value_batches import MAX_VALUE_BYTES, value_batches
 
 
@@ -31,6 +34,11 @@ class EncodingCheck:
         self._has_searched = False
         self._sources: list[str] = []
 
+    @property
+    def knows_source(self) -> bool:
+        """Whether the batches so far have been compared with a source."""
+        return bool(self._sources)
+
     def checked(self, batch: Batch) -> Batch:
         """Return the batch, or raise ``CommandExit`` if the topic would read one of its values differently."""
         if not self._has_searched and (first := next(_records(batch), None)) is not None:
@@ -38,26 +46,29 @@ class EncodingCheck:
             with suppress(Refused):  # the topic is new, or the token may not describe it
                 self._sources = list(self._find_sources(first))
         for source in self._sources.copy():
-            changed = next(self._changed_records(source, batch), None)
+            try:
+                changed = next(self._changed_records(source, batch), None)
+            except Forbidden:  # the token may produce to the new topic, but not read it
+                self._sources.clear()
+                break
             if changed is None:
                 continue
             if self._has(source, changed):
                 raise CommandExit(
                     REFUSED,
                     f"record {changed.partition}:{changed.offset} of {source} would change its meaning in {self._topic}, so its "
-                    "batch was not sent; give both topics the same JSON encoding, or copy with a SQL pipeline",
+                    "batch was not sent; give that topic the record's schema, version and encoding, or copy with a SQL pipeline",
                 )
             self._sources.remove(source)  # it is only an earlier copy of the first records
         return batch
 
     def _find_sources(self, record: Record) -> Iterator[str]:
         own = self._node.get("broker", "topics", self._topic).get("schema")
-        if own is None or own["encoding"] == "binary":
+        if own is None or (own["encoding"] == "binary" and (own["framing"] != "none" or is_only_version(self._node))):
             return
-        others = ("json", "avro-json") if own["encoding"] == "plain-json" else ("plain-json",)
         for topic in paginate(self._node, "/broker/topics", "topics"):
             setting = topic.get("schema")
-            if setting and setting["name"] == own["name"] and setting["encoding"] in others and self._has(topic["topic"], record):
+            if setting and _may_be_misread(setting, own) and self._has(topic["topic"], record):
                 yield topic["topic"]
 
     def _has(self, topic: str, record: Record) -> bool:
@@ -79,6 +90,14 @@ class EncodingCheck:
         body = {"values_b64": [b64encode(record.value).decode() for record in records], **fields}
         response = self._node.client.api("POST", path_of("broker", "topics", topic, "decode"), body, repeatable=True).json()
         return [json.loads(value.get("json", "null"), parse_float=Decimal) for value in response["values"]]
+
+
+def _may_be_misread(source: Mapping[str, Any], own: Mapping[str, Any]) -> bool:
+    """Return whether a value that fits the setting ``source`` may have another meaning under the setting ``own``."""
+    if is_unframed_binary(own):
+        return is_unframed_binary(source)
+    others = ("json", "avro-json") if own["encoding"] == "plain-json" else ("plain-json",)
+    return source["name"] == own["name"] and source["encoding"] in others
 
 
 def _records(batch: Batch) -> Iterator[Record]:
