@@ -73,7 +73,10 @@ class GroupDeadLetters(Feature):
         if not self.pending:
             await self.work()
         offset = self.random.choice(sorted(self.pending))
-        await self.api("POST", f"{QUEUE}/{action}", {"jobs": [{"partition": 0, "offset": offset}]})
+        body = {"jobs": [{"partition": 0, "offset": offset}]}
+        if action == "redrive" and self.pending[offset] == "withdrawn":  # a copy has failed too, and its key is still deleted
+            body["force"] = True
+        assert "skipped" not in await self.api("POST", f"{QUEUE}/{action}", body)
         return self.pending.pop(offset)
 
     async def redrive(self):
