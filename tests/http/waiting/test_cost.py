@@ -10,7 +10,7 @@ from tests.http.waiting.clients import KINDS, SQS, node_with_crowd, write
 from tests.support.soak import in_soak
 from tests.support.task_meter import metered
 
-FEW, MANY = 20, 300
+FEW, MANY = 20, 250  # an HTTP/2 connection has at most 256 streams
 NOISE = (MANY - FEW) * 4 // 5
 """Tolerance for background work, and for a second worker that some schedules wake, which takes about 170 calls.
 
