@@ -60,6 +60,7 @@ class Trial:
         self.costs = {}
         self.late = []
         self.checkpoint_bytes = 0
+        self.log_bytes = 0
         self.bytes_before_deletion = 0
         self.bytes_after_deletion = 0
         self._time = virtual_time
@@ -79,6 +80,7 @@ class Trial:
             await self._fill()
             await self._measure_with_memory("checkpoint", self._api.checkpoint)
             self.checkpoint_bytes = checkpoint_bytes(directory)
+            self.log_bytes = sum(info.size_bytes for info in self._client.node.broker.store.segments())
             await self._measure_with_memory("backup", self._backup)
 
         if self._state.delete_all is not None:
@@ -158,7 +160,10 @@ def breaches(kind, small, large):
         for count in COUNTS:
             few, many = getattr(before, count), getattr(after, count)
             allowed = TOLERANCE * few + slack[count]
-            if count in growing.get(name, COUNTS):
+            if (name, count) == ("backup", "bytes_read"):
+                # The fill's erasure packs one segment. That may be the whole of the small log, but only a part of the large one.
+                allowed = max(FACTOR, large.log_bytes / small.log_bytes) * allowed + SLACK_PER_ITEM * large.count
+            elif count in growing.get(name, COUNTS):
                 allowed = FACTOR * allowed + SLACK_PER_ITEM * large.count
             if many > allowed:
                 yield f"{name} grows from {few:,} to {many:,} {count}"
