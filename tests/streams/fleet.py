@@ -177,6 +177,11 @@ class Stored(NamedTuple):
     fields: dict
 
 
+def event_ms(number):
+    """Return the time that a number without a unit stands for."""
+    return number * 1000 if len(str(number)) == 10 and number > 0 else number
+
+
 class Scenario:
     def __init__(self, name, kind, seed, *, only_good=False):
         self.kind = kind
@@ -203,7 +208,7 @@ class Scenario:
         if self.kind in ("session", "join"):
             return {(number, None)}
         slide = WINDOWS[self.kind].get("slide_ms", SIZE)
-        at = START_MS + self.readings[number].at
+        at = event_ms(START_MS + self.readings[number].at)
         return {(number, end) for end in range(at - at % slide + slide, at + SIZE + 1, slide)}
 
     def expected(self):

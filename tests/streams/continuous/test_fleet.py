@@ -8,7 +8,7 @@ from itertools import groupby
 
 import pytest
 
-from tests.streams.fleet import HOUR, KINDS, RANDOM_SCENARIOS, RUN, SCENARIOS, YEAR, Leader, Scenario, definition
+from tests.streams.fleet import HOUR, KINDS, RANDOM_SCENARIOS, RUN, SCENARIOS, YEAR, Leader, Scenario, definition, event_ms
 from tests.support.soak import short_and_long
 
 MEANT = [name for name in SCENARIOS if name.startswith("test")]
@@ -38,7 +38,7 @@ def watermarks_by_the_rules(scenario, lateness_ms):
         with_a_lead = set()
         for record in records:
             yield record, min(reached.values()) - lateness_ms
-            key, at = (record.source, record.partition), record.fields["at"]
+            key, at = (record.source, record.partition), event_ms(record.fields["at"])
             if at > written + 24 * HOUR:
                 continue
             if at > written:
@@ -57,7 +57,7 @@ def late_by_the_rules(scenario):
     late = []
     for record, watermark_ms in watermarks_by_the_rules(scenario, lateness_ms=5000):
         if scenario.kind == "join":
-            is_late = record.fields["at"] < watermark_ms - 1000
+            is_late = event_ms(record.fields["at"]) < watermark_ms - 1000
         else:
             is_late = any(end <= watermark_ms for _, end in scenario.places_of(record.fields["id"]))
         if is_late:
