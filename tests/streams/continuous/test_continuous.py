@@ -137,7 +137,7 @@ def test_a_record_with_many_partners_is_paired_over_several_steps(
         "right": {"topic": "r", "partition": 0},
         "on": {"left_key": "k", "right_key": "k"},
         "join": {"type": kind},
-        "window": {"size_ms": 40, "left_time_field": "at", "right_time_field": "at"},
+        "window": {"size_ms": 40, "allowed_lateness_ms": 0, "left_time_field": "at", "right_time_field": "at"},
         "emit": {"left_fields": ["n"], "right_fields": ["n"], "max_rows": 100_000},
         "dedupe_once": once,
     }
