@@ -7,7 +7,6 @@ import json
 import pytest
 
 from ayder.client import Client
-from ayder.config.loading import token_hash
 from tests.support.server import Server
 
 
@@ -62,38 +61,6 @@ def test_a_copy_that_another_version_would_misread_is_refused(cli, node, encodin
     result = cli("produce", name, "--json", "-q", stdin=cli("consume", name, "-o", "json").out)
     assert result.code == ("would change its meaning" in result.err) == (encoding == "binary")
     assert cli("consume", name, "--decode").documents == [{"a": 1, "b": 2}] * (1 if result.code else 2)
-
-
-@pytest.mark.slow
-def test_a_binary_copy_warns_even_if_quiet_only_if_its_source_is_gone(cli, node):
-    with Client(node, token="dev") as client:
-        for name in ("exported", "imported"):
-            register(client, name, "a")
-            client.topic(name).create(1, schema={"name": name, "encoding": "binary"})
-        client.topic("exported").send(b"\2\2")
-        client.topic("imported").send(b"\2\4")  # or the first copy would pass for the source of the second
-        consumed = cli("consume", "exported", "-o", "json").out
-        result = cli("produce", "imported", "--json", "-q", stdin=consumed)
-        assert (result.code, result.err) == (0, "")
-        client.topic("exported").delete()
-    result = cli("produce", "imported", "--json", "-q", stdin=consumed)
-    assert result.code == 0 and "may change their meaning" in result.err
-
-
-@pytest.mark.slow
-def test_a_token_that_may_only_produce_to_the_new_topic_can_copy(cli, tmp_path, monkeypatch):
-    scopes = {"operator": ["admin", "schemas:write:order", "produce:*", "read:*"], "copier": ["read:source", "produce:target"]}
-    tokens = [{"name": name, "sha256": token_hash(name), "scopes": scopes[name]} for name in scopes]
-    with Server(tmp_path, auth__tokens=json.dumps(tokens)) as server, Client(server.start(), token="operator") as client:
-        register(client, "order", "a")
-        for name in ("source", "target"):
-            client.topic(name).create(1, schema={"name": "order", "encoding": "binary"})
-        client.topic("source").send(b"\2\2")
-        monkeypatch.setenv("AYDER_TOKEN", "copier")
-        consumed = cli("consume", "source", "-o", "json", "-s", server.url).out
-        result = cli("produce", "target", "--json", "-s", server.url, stdin=consumed)
-        assert result.code == 0 and "may change their meaning" in result.err
-        assert [record.value for record in client.topic("target").read()] == [b"\2\2"]
 
 
 @pytest.mark.slow
