@@ -391,9 +391,10 @@ def workflow_waits(scale: Scale) -> Section:
 
 def fairness(scale: Scale) -> Section:
     tenants, rows = scale.records(100), []
+    backlog = 10_000 * tenants  # quick jobs are received by the hundred, and the backlog must outlast every small tenant
     with Node(scale.root) as node:
         for number, (label, job_s) in enumerate({"5 to 15 ms": 0.01, "None": 0}.items()):
-            counts = fair_queues.deliveries_before(node, f"jobs{number}", 40_000, tenants, job_s)
+            counts = fair_queues.deliveries_before(node, f"jobs{number}", backlog, tenants, job_s)
             rows.append((label, f"{len(counts)} of {tenants}", f"{median(counts):g}", max(counts)))
     head = ("Duration of a job", "Tenants outside the busy partitions", "Deliveries before their job: median", "Maximum")
     return Section(table(head, rows))
