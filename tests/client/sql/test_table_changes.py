@@ -56,7 +56,7 @@ HISTORIES = {
         [
             (avro(field("a", default=9)), {"a": 1}),
             (avro(field("b", aliases=["a"], default=9)), {"b": 2}),
-            (avro(field("c", aliases=["b"], default=9)), {"c": 3}),
+            (avro(field("c", aliases=["b"], default=9)) | {"compatibility": "none"}, {"c": 3}),
         ],
         "c",
         ["c"],

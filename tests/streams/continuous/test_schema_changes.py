@@ -84,7 +84,7 @@ async def test_a_sum_is_right_or_has_a_warning(history, framing):
         await create(client, versions[0], kind, framing=framing)
         await put(client, "q", total("amount"))
         for text, amount in zip(versions, (5, 50, 500), strict=True):
-            await register(client, "s", text, kind=kind)
+            await register(client, "s", text, kind=kind, compatibility="none" if history == "renamed twice" else None)
             name = next((name for name in ("net", "cents", "amount") if name in text), None)
             await send(client, {"id": 1} if name is None else {"id": 1, name: amount})
         await until_read(client, "q")
@@ -136,7 +136,7 @@ async def test_a_query_warns_of_only_the_fields_that_it_uses_or_returns():
             into = {name: f"q{index}" if name in ("kv", "topic") else value for name, value in query["into"].items()}
             await put(client, f"q{index}", {**query, "into": into})
         await put_while_pinned(client, "s", order(number("cents", "amount")))
-        await put_while_pinned(client, "s", order(number("net", "cents")))
+        await put_while_pinned(client, "s", order(number("net", "cents")), compatibility="none")
 
         for index, (query, fields) in enumerate(USES):
             named = [warning.split("'")[3] for warning in await missing(client, f"q{index}")]

@@ -40,6 +40,11 @@ def names_field(warnings, name):
     return any(re.search(rf"\b{name}\b", warning) for warning in warnings)
 
 
+def drops_an_alias(version, previous):
+    pairs = ((field, previous.field(field.identity)) for field in version.fields)
+    return any(set(before.aliases) - set(field.aliases) for field, before in pairs if before)
+
+
 class Model:
     def __init__(self, server, language, framing, seed, caplog):
         self.server = server
@@ -51,7 +56,7 @@ class Model:
         self.versions = []
         self.headers = {}
         self.warnings = {}
-        """Those of each version's registration, by its number."""
+        """Those of each version's registration, by its number. A refusal that was overridden counts as one."""
         self.records = []
         self.readers = []
         """The versions at which a set of queries, a table and a pipeline were created."""
@@ -90,7 +95,13 @@ class Model:
 
     # -- actions --
     def register(self, version):
-        registration = {"type": self.language.type, "schema": self.language.text(version)}
+        registration = {"type": self.language.type, "schema": self.language.text(version), "compatibility": "backward"}
+        refusals = []
+        if self.language.type == "avro" and self.versions and drops_an_alias(version, self.versions[-1]):
+            with pytest.raises(Conflict, match="aliases") as refusal:
+                self.api("PUT", "/schemas/s", registration)
+            refusals.append(str(refusal.value))
+            registration["compatibility"] = "none"
         try:
             response = self.api("PUT", "/schemas/s", registration)
         except Conflict as error:
@@ -102,7 +113,7 @@ class Model:
             self.api("PUT", "/broker/topics/t/schema", setting)
         assert response["version"] == version.number
         self.versions.append(version)
-        self.warnings[version.number] = response.get("warnings", [])
+        self.warnings[version.number] = refusals + response.get("warnings", [])
         self.headers[version.number] = b"\0" + response["id"].to_bytes(4) + self.language.message_indexes
 
     def produce(self):
