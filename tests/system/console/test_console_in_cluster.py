@@ -38,7 +38,7 @@ def test_a_follower_shows_the_leaders_warnings(browser, tmp_path):
         cluster.wait_founded()
         sign_in(browser, node_of(cluster, next(name for name in cluster.names if name != leader)))
         browser.see(f"leader {leader}: the disk is <b>full</b>")
-        assert browser.evaluate("document.body.dataset.health") == "warn"
+        assert browser.until("document.body.dataset.health") == "warn"  # the header waits for the charts' history
         browser.open("about:blank")
 
 
