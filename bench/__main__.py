@@ -84,7 +84,7 @@ def main() -> None:
     parser.add_argument("--only", help=f"keep the other figures, and measure these, in the given order: {', '.join(SECTIONS)}")
     parser.add_argument("--rounds", type=int, help="the most rounds in any experiment; 3 is the least to publish")
     parser.add_argument("--trial", action="store_true", help="measure very little, and write to copies under --data-root")
-    parser.add_argument("--minutes", type=float, default=60, help="stop after this time (default: %(default)s)")
+    parser.add_argument("--minutes", type=float, default=90, help="stop after this time (default: %(default)s)")
     parser.add_argument("--data-root", type=Path, default=Path("data"))
     options = parser.parse_args()
     names = options.only.split(",") if options.only else list(SECTIONS)
