@@ -11,6 +11,8 @@ import pytest
 
 from ayder.client import AsyncClient, Client
 from ayder.client.backends.blocking_backend import BlockingBackend
+from ayder.client.requests.plans import Broken
+from ayder.client.transport.blocking_transport import BlockingTransport
 from ayder.client.workers.spare_jobs import MAX_SPARE, Lookahead
 from tests.client import output_handlers
 from tests.client.job_queues import Traffic, queue_of
@@ -133,6 +135,33 @@ def test_a_job_that_does_not_succeed_releases_the_spare_jobs_at_once(ayder_node,
     drain("threads", ayder_node, queue, handler)
     assert states[MIDDLE] > MIDDLE + 1
     assert states[MIDDLE + 1] == MIDDLE + 1
+    assert [job.offset for job in queue.list_jobs()] == [MIDDLE]
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("arrives", ["never", "late"])
+def test_an_unanswered_release_costs_no_attempt_and_repeats_only_a_job_that_has_started(ayder, queue, monkeypatch, arrives):
+    delayed = []
+    handled = []
+
+    def exchange(transport, request, send=BlockingTransport.exchange):
+        if "/release" in request.url and handled[-1] == (MIDDLE, 1):
+            delayed.append(request)
+            raise Broken("no response")
+        return send(transport, request)
+
+    def handler(job):
+        handled.append((job.record.offset, job.attempt))
+        if job.record.offset == MIDDLE:
+            job.retry(3600)  # which makes the worker release its spare jobs
+        elif delayed and arrives == "late":
+            ayder.api("POST", f"{queue.path}/release?spare=1", json.loads(delayed[0].body))
+            delayed.clear()
+
+    monkeypatch.setattr(BlockingTransport, "exchange", exchange)
+    queue.run(handler, follow=False, lease=LEASE_S)
+    repeated = [(MIDDLE + 1, 1)] if arrives == "late" else []
+    assert sorted(handled) == sorted(untouched_from(0) + repeated)
     assert [job.offset for job in queue.list_jobs()] == [MIDDLE]
 
 
