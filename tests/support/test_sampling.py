@@ -114,7 +114,9 @@ def test_the_tests_that_are_never_listed_exist():
 
 def test_every_costly_test_exists():
     listed = [name.split("::") for name in sampling.COSTLY]
-    assert [(path, name) for path, *_, name in listed if f"def {name}(" not in (ROOT / path).read_text()] == []
+    # Hypothesis generates the test of a state machine, which is assigned to its name.
+    definitions = [(path, f"{names[0]} = " if names[-1] == "runTest" else f"def {names[-1]}(") for path, *names in listed]
+    assert [(path, definition) for path, definition in definitions if definition not in (ROOT / path).read_text()] == []
 
 
 def test_the_seed_changes_only_the_slow_sample(monkeypatch):
