@@ -8,7 +8,7 @@ from tests.system.cluster.local import Cluster
 
 pytestmark = pytest.mark.slow
 
-ADVICE = "runs a release before 0.14.0; upgrade every node to 0.14.0 first"
+ADVICE = "runs a release before 0.15.0; upgrade every node to 0.15.0 first"
 BOOKKEEPING = {"clock", "lock", "starts", "data.mdb", "lock.mdb"}
 """The files that any start writes to, before the node meets a peer. The last two are the KV store, a cache of the log."""
 
