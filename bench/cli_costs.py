@@ -25,9 +25,8 @@ class Case(NamedTuple):
     """``json`` or ``csv``, or empty for a command that reads a topic."""
 
 
-ENCODE = Case("`ayder produce --encode`, to Avro", ("produce", "avro", "--encode"), "json")
 CASES = (
-    ENCODE,
+    Case("`ayder produce --encode`, to Avro", ("produce", "avro", "--encode"), "json"),
     Case("`ayder produce --csv`", ("produce", "output", "--csv"), "csv"),
     Case("`ayder produce --key-field`", ("produce", "output", "--key-field", "user"), "json"),
     Case("`ayder consume --decode`, from Avro", ("consume", "avro", "--decode"), ""),

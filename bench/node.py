@@ -27,7 +27,7 @@ from tests.support.server import Launch, Server, by_serve, hypercorn_environment
 
 REPOSITORY = Path(__file__).parents[1]
 AUTH = {"Authorization": "Bearer dev"}
-PREVIOUS_RELEASE = "6508ff00"  # 0.10.0
+PREVIOUS_RELEASE = "9c3db33e"  # 0.15.0
 START_S = 120.0
 _unused_ports = list(range(10_000, 32_768))
 _sources = [REPOSITORY]

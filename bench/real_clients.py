@@ -19,10 +19,9 @@ from typing import NamedTuple
 
 from bench import jobs, nats, pipeline
 from bench.cluster import Nodes, cluster
-from bench.node import AUTH, REPOSITORY, Node, checkout, running
+from bench.node import AUTH, PREVIOUS_RELEASE, REPOSITORY, Node, checkout, running
 
-BASELINE = "0.14.0"
-_BASELINE_COMMIT = "8fda2ec7c"
+BASELINE = "0.15.0"
 _PROGRAMS = Path(__file__).with_name("workers")
 _PARTITIONS = 4
 _LIVE_CONNECTIONS = 64
@@ -157,7 +156,7 @@ def systems(root: Path, backlog: int) -> Iterator[tuple[Release, Release, Nats]]
     """Start clusters of this tree, of ``BASELINE`` and of NATS, and send each at least ``backlog`` records."""
     generator = pipeline.build(root)
     with ExitStack() as stack:
-        source = stack.enter_context(checkout(root, _BASELINE_COMMIT))
+        source = stack.enter_context(checkout(root, PREVIOUS_RELEASE))
         (source / "package.json").write_text(json.dumps({"type": "module"}))
         subprocess.run([sys.executable, "-m", "compileall", "-q", "-j0", source], check=True)
         ours = Release(REPOSITORY, stack.enter_context(cluster(root)))

@@ -184,9 +184,7 @@ def client_times(scale: Scale, ours: real_clients.Release, baseline: real_client
     for release in (ours, baseline):
         cli_costs.prepare(release, records)
     for case in cli_costs.CASES:
-        # The baseline sends a request for each value that it encodes.
-        counts = {ours: records, baseline: records // 40 if case is cli_costs.ENCODE else records}
-        loads = {release: partial(cli_costs.cost_us, release, case, count) for release, count in counts.items()}
+        loads = {release: partial(cli_costs.cost_us, release, case, records) for release in (ours, baseline)}
         (ours_us,), (baseline_us,) = in_turns(scale.rounds(3), loads).values()
         rows.append((f"CPU for a record: {case.label}", us(ours_us), f"{ours_us / baseline_us:.2f}"))
     return table(("Measurement", "Time", f"÷ {real_clients.BASELINE}"), rows)

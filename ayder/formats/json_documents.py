@@ -147,7 +147,7 @@ def joined_objects(text: bytes, max_records: int, meter: WorkMeter = UNMETERED) 
 def _ends_inside_object(text: bytes, at: int, earlier: list[bytes], meter: WorkMeter) -> bool:
     """Return whether the text ends inside an object of several lines, which starts at ``at`` after the ``earlier`` ones.
 
-    Text with a lone surrogate does not count, because releases before 0.10.0 accepted it as lines.
+    Text with a lone surrogate does not count, and is accepted as lines.
     """
     rest = text[at:]
     if not (_OBJECT_START.match(rest, 0, _OPENING_BYTES) and b"\n" in rest.strip(_SPACE) and is_unfinished(rest)):

@@ -7,6 +7,7 @@ from collections.abc import Callable, Mapping
 from typing import Any
 from urllib.parse import parse_qsl, urlsplit
 
+from ayder import __version__
 from ayder.client.requests.nodes import Nodes
 from ayder.client.requests.plans import Broken, Exchange, Pause, Plan, Reply, Unreachable
 from ayder.client.requests.retry_policy import RetryPolicy
@@ -15,8 +16,12 @@ Answer = Reply | Exception
 
 
 def answer(status: int, body: object = None, **headers: str) -> Reply:
-    """Return a response with the header that identifies a node."""
-    named = {"ayder-node": "n", **{name.replace("_", "-"): value for name, value in headers.items()}}
+    """Return a response with the headers that identify a node."""
+    named = {
+        "ayder-node": "n",
+        "ayder-release": __version__,
+        **{name.replace("_", "-"): value for name, value in headers.items()},
+    }
     return Reply(status, named, json.dumps({} if body is None else body).encode())
 
 

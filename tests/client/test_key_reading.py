@@ -5,7 +5,7 @@ from random import Random
 
 import pytest
 
-from ayder.client import Conflict, Invalid, Message, NotFound, Record, filters
+from ayder.client import Conflict, Invalid, Message, NotFound, Record
 from ayder.client.reading import Reader
 from ayder.client.requests.retry_policy import RetryPolicy
 
@@ -143,20 +143,6 @@ def test_a_history_is_read_between_two_points(ayder, topic, page_size):
             list(topic.read(end_offset=10, **where))
     assert numbers(topic.read(**times)) == numbers(ayder.topic(f"{topic.name}*").read(**times)) == [2, 3, 4, 5, 6]
     assert numbers(topic.read(key="ann", since=timedelta(hours=1))) == [99]
-
-
-def test_a_node_that_ignores_the_bounds_is_noticed(ayder, topic, monkeypatch):
-    topic.send(0, key="ann", partition=0)
-    monkeypatch.setattr(filters.Filter, "parameters", {})
-    reads = [
-        topic.read(key="ann", since=T),
-        topic.read(until=T),
-        topic.read(partition=0, end_offset=0),
-        ayder.topic(f"{topic.name}*").read(since=T),
-    ]
-    for records in reads:
-        with pytest.raises(Invalid, match=r"0\.14\.0"):
-            next(records)
 
 
 @pytest.mark.parametrize(

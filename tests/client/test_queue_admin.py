@@ -97,7 +97,7 @@ def test_a_permanent_failure_is_retried_without_a_dead_letter_topic(ayder: Clien
     assert "cannot dead-letter" in caplog.text and [job.reason for job in queue.list_jobs("retrying")] == ["invalid"]
 
 
-def test_dead_jobs_are_listed_newest_first_unless_the_leader_ignores_that(ayder: Client, monkeypatch) -> None:
+def test_dead_jobs_are_listed_newest_first(ayder: Client, monkeypatch) -> None:
     ayder.topic("newest").send_batch(list("abc"), partition=0)
     queue = ayder.queue("newest", "g")
     queue.configure(dead_letter="newest.dead")
@@ -106,7 +106,3 @@ def test_dead_jobs_are_listed_newest_first_unless_the_leader_ignores_that(ayder:
             job.dead_letter("invalid")
     monkeypatch.setattr("ayder.client.queue_admin._MAX_JOBS", 2)
     assert [job.preview for job in queue.list_jobs("dead", newest_first=True)] == list("cba")
-
-    monkeypatch.setattr("ayder.client.queue_admin.json_of", lambda _reply: {"jobs": [], "next_cursor": None})
-    with pytest.raises(AyderError, match="upgrade"):
-        list(queue.list_jobs("dead", newest_first=True))

@@ -6,10 +6,8 @@ from functools import partial
 
 import pytest
 
-from ayder.client import Invalid, Message, NotFound
-from ayder.client.reading import commit_default_start
-from ayder.client.requests.following import Following
-from tests.client.fake_cluster import FakeCluster, answer
+from ayder.client import Message, NotFound
+from ayder.client.set_pages import decode_page
 
 
 @pytest.fixture
@@ -39,9 +37,7 @@ def test_a_pattern_gives_the_same_records_as_its_topics(ayder, prefix, monkeypat
             list(several.read(**arguments))
 
 
-@pytest.mark.parametrize("accept", ["application/vnd.ayder.frames", "application/json"], ids=["current", "previous release"])
-def test_each_format_of_a_page_gives_the_records_that_were_sent(ayder, prefix, monkeypatch, accept):
-    monkeypatch.setattr("ayder.client.several_topics._ACCEPT", accept)
+def test_a_page_gives_the_records_that_were_sent(ayder, prefix):
     draw = random.Random(1)
     sent = {(f"{prefix}.{name}", partition): [] for name in "ab" for partition in (0, 1)}
     for topic, partition in [*sent, *draw.choices(list(sent), k=8)]:
@@ -56,6 +52,11 @@ def test_each_format_of_a_page_gives_the_records_that_were_sent(ayder, prefix, m
         received[record.topic, record.partition].append((record.value, record.key, dict(record.headers)))
         record.headers["changed"] = "by the program"
     assert received == sent
+
+
+def test_a_page_in_another_format_is_not_taken_for_an_empty_one():
+    with pytest.raises(ValueError, match="frames"):
+        decode_page(b'{"messages":[{"value":"a"}],"next_cursor":"c","truncated":false,"topic_ids":{}}\n')
 
 
 def test_a_group_outlives_new_deleted_and_recreated_topics(ayder, prefix, caplog):
@@ -92,13 +93,6 @@ def test_default_from_does_not_hide_a_missing_topic_or_a_wrong_value(ayder, pref
         list(ayder.group(prefix).read(prefix, default_from="latest"))
     with pytest.raises(ValueError, match="default_from"):
         list(ayder.group(prefix).read(prefix, default_from="newest"))
-
-
-def test_default_from_is_refused_if_the_node_ignores_it():
-    page = {"messages": [{"value": "old"}], "next_cursor": "c"}
-    cluster = FakeCluster(a=answer(200, page, ayder_warning="default_from is not a parameter of this endpoint"))
-    with pytest.raises(Invalid, match=r"0\.10\.0"):
-        cluster.run(commit_default_start(Following(cluster.policy(), None, follow=False), "t", "g"))
 
 
 @pytest.mark.parametrize("suffix", ["", "*"])

@@ -225,10 +225,3 @@ async def test_a_warning_that_quotes_a_record_is_not_stored():
         }
         assert "private" in str(await keyed(client, "PUT", "/streams/q", query))
         assert await keyed(client, "PUT", "/streams/q", query) == {"ok": True, "stream": "q", "created": True, "duplicate": True}
-
-
-@pytest.mark.parametrize(("setting", "level"), [("auto", b"9"), ("manual", b"8")])
-async def test_health_reports_the_feature_level(setting, level):
-    async with running(cluster__raise_feature_level=setting) as client:
-        await client.produce("t", b"0")
-        assert (await client.call("GET", "/health")).headers[b"ayder-feature-level"] == level

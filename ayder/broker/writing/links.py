@@ -1,8 +1,8 @@
 """Remembers where the records of a topic or table came from, so that an erasure can follow them (``streams/erasing``).
 
 A pipeline runs in a client, and a continuous query or a queue can be deleted, but their output stays. A *link* names such an
-input and output. It is an internal KV key with a JSON value, which the previous release stores like any other, and so needs no
-feature level. ``streams/continuous/link_sweeper.py`` deletes it once the output is gone.
+input and output. It is an internal KV key with a JSON value. ``streams/continuous/link_sweeper.py`` deletes it
+once the output is gone.
 """
 
 from __future__ import annotations

@@ -1,13 +1,14 @@
 """Checks a node's release, which its responses name in the header ``Ayder-Release``.
 
-A client works with the nodes of its own release, of the previous one and of the next. Release 0.14.0 does not send the header, so
-a response without it passes, and the callers whose parameters an even older node would ignore still look for that themselves.
+A client works with the nodes of its own release, of the previous one and of the next.
+No caller checks whether a node has understood a parameter, because this one check covers them all.
 """
 
 from __future__ import annotations
 
 import logging
 import re
+from collections.abc import Mapping
 from functools import lru_cache
 from typing import Final
 
@@ -15,8 +16,14 @@ from ayder import __version__
 
 _MINOR: Final = re.compile(r"0\.(\d{1,4})\.")
 _OWN_MINOR: Final = int(__version__.split(".")[1])
+_LAST_WITHOUT_HEADER: Final = "0.14.0 or earlier"
 
 logger = logging.getLogger("ayder.client")
+
+
+def release_of(headers: Mapping[str, str]) -> str:
+    """Return the release of the node that sent a response, or "" if a proxy has removed the node's headers."""
+    return headers.get("ayder-release", _LAST_WITHOUT_HEADER if "ayder-node" in headers else "")
 
 
 @lru_cache(64)

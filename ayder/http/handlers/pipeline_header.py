@@ -1,8 +1,7 @@
 """The header in which a SQL pipeline describes itself, and what the leader stores from it.
 
-It is a header because the previous release refuses a transaction with a field that it does not know. Its value has the form of a
-query string, as in ``into=big&rows=same-key&tombstones=lost&dead_letter=failed&table=users``. The transaction of a client that
-does not send it still shows the pipeline's source and outputs.
+Its value has the form of a query string, as in ``into=big&rows=same-key&tombstones=lost&dead_letter=failed&table=users``.
+The transaction of a client that does not send it still shows the pipeline's source and outputs.
 """
 
 from __future__ import annotations

@@ -42,8 +42,7 @@ class FrameType(enum.IntEnum):
     HELLO = 1
     REFUSAL = 2
     PING = 3
-    EPOCH = 4
-    COMMITTED_EPOCH = 5
+    COMMITTED_EPOCH = 5  # 4 is retired
     REQUEST_VOTE = 16
     VOTE_REPLY = 17
     APPEND_ENTRIES = 18

@@ -36,7 +36,7 @@ def require_sound_pipeline(state: StateMachine, pipeline: Pipeline) -> None:
 
 
 def _has_run_before(state: StateMachine, pipeline: Pipeline, output: Topic) -> bool:
-    """Return whether a pipeline may have run like this. The previous release neither sends nor stores a description."""
+    """Return whether a pipeline may have run like this. One that last ran before 0.15.0 has no stored description."""
     if not pipeline.exists(state):
         return False
     if (mark := stored_mark(state, pipeline)) is not None:

@@ -43,7 +43,7 @@ def test_the_table_has_the_last_entry_of_the_latest_terms_through_restarts_and_s
 
 
 def test_below_level_9_a_checkpoint_has_no_table():
-    """The previous release keeps none, and equal states must give equal bytes."""
+    """Releases before level 9 keep none, and equal states must give equal bytes."""
     state = new_state(LEVEL_8)
     apply(state, 1, 1, 2, 4)
     assert b"term_ends" not in state.capture()

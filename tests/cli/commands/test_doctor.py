@@ -18,6 +18,7 @@ from ayder.cli.commands.admin.doctor import _inspect_machine
 from ayder.client import Client
 from tests.cli.conftest import Cli
 from tests.support.server import Server
+from tests.support.undecided_json import command_with_undecided_topics
 
 GIB = 1 << 30
 DAY_S = 86_400
@@ -264,7 +265,8 @@ def test_a_disk_that_is_too_full_to_time_a_sync_is_still_examined(tmp_path: Path
 
 @pytest.mark.slow
 def test_avro_topics_with_bytes_whose_kind_of_json_is_undecided_are_listed(cli, tmp_path):
-    with Server(tmp_path, cluster__raise_feature_level="manual") as server, Client(server.start(), token="dev") as client:
+    command = command_with_undecided_topics("undecided", "simple")
+    with Server(tmp_path) as server, Client(server.start(command=command), token="dev") as client:
         for name, kind in [("simple", "long"), ("blob", "bytes")]:
             schema = {"type": "record", "name": "R", "fields": [{"name": "bytes", "type": ["null", kind]}]}
             client.api("PUT", f"/schemas/{name}", {"type": "avro", "schema": schema})

@@ -45,7 +45,7 @@ class Election(FakeCluster):
                 return Broken("timed out", silent=True)
         leader, term = ("b", 2) if self.now >= self.elected_at else ("a", 1)
         reply = answer(200, {"leader": leader, "term": term}) if is_probe or name == leader else names(f"http://{leader}:80")
-        return replace(reply, headers={"ayder-node": name, "ayder-term": str(term)})
+        return replace(reply, headers={**reply.headers, "ayder-node": name, "ayder-term": str(term)})
 
 
 @pytest.mark.sampled

@@ -37,6 +37,12 @@ def test_a_read_from_a_node_that_is_too_old_fails():
     assert raised.value.code == "not_supported"
 
 
+def test_a_node_that_names_itself_but_no_release_is_too_old():
+    nodes = FakeCluster(a=replace(answer(200), headers={"ayder-node": "n"}))
+    with pytest.raises(Invalid, match="upgrade the nodes"):
+        nodes.run(nodes.policy().execute(READ))
+
+
 def test_a_write_to_a_node_that_is_too_old_may_have_happened():
     with pytest.raises(OutcomeUnknown, match="upgrade the nodes"):
         send(WRITE, release_at(-2))

@@ -1,7 +1,6 @@
 """What a consumer without options does: it shares, merges by timestamp, and gets past a slow handler."""
 
 import heapq
-import json
 import random
 from operator import itemgetter
 
@@ -9,9 +8,7 @@ import pytest
 import trio
 
 from ayder.client import Conflict, Message
-from ayder.client.requests.plans import Reply
 from ayder.client.workers import member_reader
-from tests.client.fake_cluster import answer
 from tests.client.sharing.simulated import simulated
 
 pytestmark = pytest.mark.slow
@@ -104,29 +101,11 @@ async def test_the_merge_gives_up_its_order_before_it_buffers_a_whole_backlog(mo
 
 
 # -- slow handlers ----------------------------------------------------------------------------------------------------
-def answer_as_the_previous_release(process):
-    """Leave ``has_peers`` out of the heartbeats, and refuse the commits that the member sends after its lease."""
-    exchange = process.link.exchange
-
-    async def old_exchange(request):
-        if b'"member"' in request.body and process.backend.consumer._membership.has_expired:
-            if request.url.endswith("/transaction"):
-                return answer(409, {"error": "lease_lost", "member": "m", "operation": 1})
-            return answer(200, {"results": []})
-        reply = await exchange(request)
-        if request.method != "PUT":
-            return reply
-        fields = {name: value for name, value in reply.json().items() if name != "has_peers"}
-        return Reply(reply.status, reply.headers, json.dumps(fields).encode())
-
-    process.link.exchange = old_exchange
 
 
-def slow_copier(world, name, *, commits, is_old):
+def slow_copier(world, name, *, commits):
     """Start a consumer that is blocked by the first record for longer than a lease, every time."""
     process = world.process(name)
-    if is_old:
-        answer_as_the_previous_release(process)
 
     async def copy(record):
         if record.offset == 0:
@@ -146,52 +125,17 @@ def slow_copier(world, name, *, commits, is_old):
     return process.consume("t", copy)
 
 
-@pytest.mark.parametrize("is_old", [False, True], ids=["current", "previous release"])
 @pytest.mark.parametrize("commits", ["plain", "transaction", "conditional"])
 @pytest.mark.parametrize("replicas", [1, 2, 3])
-async def test_a_handler_that_outlasts_its_lease_does_not_repeat_a_record_for_ever(replicas, commits, is_old):
+async def test_a_handler_that_outlasts_its_lease_does_not_repeat_a_record_for_ever(replicas, commits):
     async with simulated() as world:
         await world.create(partitions=1, records=2)
         await world.create("out", 1)
-        processes = [slow_copier(world, f"p{number}", commits=commits, is_old=is_old) for number in range(replicas)]
+        processes = [slow_copier(world, f"p{number}", commits=commits) for number in range(replicas)]
         await trio.sleep(50)
         assert [process.error for process in processes if process.error] == []
         assert await world.committed() == {0: 2}
         assert await outputs(world) == ([] if commits == "plain" else ["0", "1"])
-
-
-async def test_under_the_previous_release_a_lapsed_members_transaction_leaves_the_record_to_a_healthy_owner():
-    async def copy(record):
-        await trio.sleep(8)  # ann's transaction comes meanwhile
-        async with bob.client.transaction() as changes:
-            changes.send("out", "bob")
-            changes.commit("g", record)
-
-    async with simulated() as world:
-        await world.create(partitions=1, records=1)
-        await world.create("out", 1)
-        slow_copier(world, "ann", commits="transaction", is_old=True)
-        await trio.sleep(1)
-        bob = world.member("bob", "t", copy)
-        await trio.sleep(30)
-        assert await outputs(world) == ["bob"]
-
-
-async def test_a_transaction_with_another_token_is_sent_again_to_the_previous_release():
-    refusal = answer(403, {"error": "forbidden", "message": "the member 'm' belongs to another token; nothing happened"})
-
-    async def copy(record):
-        async with writer.client.transaction() as changes:
-            changes.send("out", "copy")
-            changes.commit("g", record)
-
-    async with simulated() as world:
-        await world.create(partitions=1, records=1)
-        await world.create("out", 1)
-        writer = world.process("writer")
-        writer.link.intercept = lambda exchange: refusal if b'"member"' in exchange.body else None
-        await world.member("reader", "t", copy, idle_timeout=1).ended()
-        assert await outputs(world) == ["copy"]
 
 
 async def test_handler_timeout_takes_no_partition_from_the_only_member():
@@ -206,10 +150,9 @@ async def test_handler_timeout_takes_no_partition_from_the_only_member():
 
 
 # -- the idle timeout -------------------------------------------------------------------------------------------------
-@pytest.mark.parametrize("is_old", [False, True], ids=["current", "previous release"])
 @pytest.mark.parametrize("is_killed", [False, True])
 @pytest.mark.parametrize("share", [None, False])
-async def test_the_idle_timeout_runs_while_another_has_all_partitions_unless_that_was_killed(share, is_killed, is_old):
+async def test_the_idle_timeout_runs_while_another_has_all_partitions_unless_that_was_killed(share, is_killed):
     async with simulated() as world:
         await world.create(partitions=1)
         ann = world.member("ann", share=share)
@@ -218,7 +161,5 @@ async def test_the_idle_timeout_runs_while_another_has_all_partitions_unless_tha
             ann.kill()
         await world.produce(partitions=1)
         bob = world.process("bob")
-        if is_old:
-            answer_as_the_previous_release(bob)
         await bob.consume(idle_timeout=1).ended()
         assert (len(bob.handled), bob.error) == (is_killed, None)

@@ -97,7 +97,7 @@ def test_a_stuck_writer_is_reported(stuck, reason):
 
 def test_a_listing_without_writers_is_not_taken_for_a_table_without_any():
     policy = Policy(lambda _: {"count": 1, "revision": 1})
-    with pytest.raises(TableOutdated, match="release"):
+    with pytest.raises(ValueError, match="last_erasure"):
         policy.run(Writers(policy, "t").wait())
 
 

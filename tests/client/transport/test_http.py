@@ -86,14 +86,14 @@ class Server:
                     connection.sendall(answer)
 
 
-OK = b"HTTP/1.1 200 OK\r\nContent-Length: 2\r\nAyder-Node: n\r\n\r\nhi"
+OK = b"HTTP/1.1 200 OK\r\nContent-Length: 2\r\nAyder-Term: 7\r\n\r\nhi"
 
 
 def test_a_connection_is_reused(ask: Ask) -> None:
     with Server(OK, OK) as server:
         for _ in range(2):
             reply = ask(server.port, "/a%2Fb?x=1", b"END", authorization="Bearer é")
-            assert (reply.status, reply.headers["ayder-node"], reply.body) == (200, "n", b"hi")
+            assert (reply.status, reply.headers["ayder-term"], reply.body) == (200, "7", b"hi")
         assert server.connections == 1
     head, _, body = server.requests[0].partition(b"\r\n\r\n")
     assert head.startswith(b"POST /a%2Fb?x=1 HTTP/1.1\r\n")
@@ -132,7 +132,7 @@ CHUNKED = b"HTTP/1.1 200 OK\r\nTransfer-Encoding: chunked\r\n\r\n1\r\nh\r\n1\r\n
         ("GET", CHUNKED, 200, b"hi", True),
         ("GET", b"HTTP/1.1 100 Continue\r\n\r\n" + OK, 200, b"hi", True),
         ("GET", b"HTTP/1.1 304 Not Modified\r\nContent-Length: 2\r\n\r\n", 304, b"", True),
-        ("GET", OK.replace(b"Ayder-Node: n", b"Connection: close"), 200, b"hi", False),
+        ("GET", OK.replace(b"Ayder-Term: 7", b"Connection: close"), 200, b"hi", False),
         ("GET", b"HTTP/1.0 502 Bad Gateway\r\n\r\nuntil the end", 502, b"until the end", False),
         ("HEAD", OK.removesuffix(b"hi"), 200, b"", False),
     ],

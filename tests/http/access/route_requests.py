@@ -4,8 +4,9 @@ from __future__ import annotations
 
 import re
 
+from ayder.config.auth_settings import TokenConfig
 from ayder.config.loading import token_hash
-from ayder.config.settings import AuthConfig, TokenConfig
+from ayder.config.settings import AuthConfig
 from ayder.http.router import Route
 from ayder.http.routes import table
 from tests.streams.stream_requests import JOIN

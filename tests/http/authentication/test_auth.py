@@ -4,8 +4,9 @@ from typing import Any
 
 import pytest
 
+from ayder.config.auth_settings import TokenConfig
 from ayder.config.loading import load_config, token_hash
-from ayder.config.settings import AuthConfig, TokenConfig
+from ayder.config.settings import AuthConfig
 from ayder.http.authentication.auth import Authenticator, Principal
 from ayder.model.errors import AyderError, ErrorCode
 from tests.support.in_process import running, scoped_tokens

@@ -7,7 +7,6 @@ import trio
 
 from ayder.cli.commands.admin.diagnosis import PROBLEM, findings
 from ayder.http.middleware import standalone_check
-from ayder.raft.peers import inbound
 from tests.support.growing import FIRST, growing
 from tests.support.soak import in_soak
 from tests.support.waiting import until
@@ -211,17 +210,6 @@ async def test_a_leader_withdraws_as_soon_as_a_newer_member_returns_and_until_it
         for name in (FIRST, SECOND, THIRD):
             await cluster.start(name)
         await cluster.settle()
-
-
-async def test_an_epoch_that_may_be_uncommitted_causes_only_a_warning(tmp_path, monkeypatch):
-    """A learner of the previous release also claims a membership entry that no majority has stored."""
-    monkeypatch.setattr(inbound, "FIRST_WITH_COMMITTED_EPOCHS", 255)
-    async with growing(tmp_path, *OTHERS, **TIMERS) as cluster:
-        await run_outdated_cluster(cluster, FIRST)
-        await cluster.start(FOURTH)
-        await trio.sleep(8)
-        await assert_warns(cluster, FIRST, of=FOURTH)
-        assert (await readiness(cluster, FIRST))["ready"]
 
 
 @pytest.mark.parametrize("flaw", ["wrong signature", "the id may be public"])

@@ -6,12 +6,12 @@ from decimal import Decimal
 
 import pytest
 
-from ayder.model.commands import LEVEL_9, SetTopicSchema, TopicSchema
+from ayder.model.commands import SetTopicSchema, TopicSchema
 from ayder.schemas import registry
 from ayder.schemas.avro.codec import AvroCodec
 from ayder.schemas.errors import Undecodable
 from tests.schemas.evolving_topic import COPY, create, exported, send
-from tests.schemas.orders import PROTO, V1, record
+from tests.schemas.orders import PROTO, record
 from tests.schemas.orders import put as register
 from tests.streams.stream_requests import produce, put, until_read
 from tests.support.clocks import Clocks
@@ -114,21 +114,11 @@ async def test_a_schedule_whose_value_is_rejected_raises_a_warning(monkeypatch):
         assert "plain-json" in json.dumps(await client.get("/schedules/fee"))
 
 
-async def test_below_level_9_a_topic_with_bytes_must_name_its_encoding():
+async def test_a_new_topic_has_plain_json_whatever_the_level_was():
     async with running(**AT_LEVEL_0) as client:
         await register(client, "s", PRICED)
-        await register(client, "simple", V1)
-        refusal = await client.post("/broker/topics", {"name": "t", "schema": {"name": "s"}}, ok=400)
-        assert "plain-json" in refusal["message"]
-        await client.post("/broker/topics", {"name": "t", "schema": {"name": "simple"}})
-        assert await set_schema(client, "simple") == "json"
-        await set_schema(client, encoding="avro-json")
-        await put(client, "copy", COPY)
-        assert b'"encoding":"json"' in client.node.broker.state.streams.by_name["copy"].spec
-        assert client.node.broker.state.level < LEVEL_9
-
-        await set_schema(client, encoding="plain-json")
-        assert client.node.broker.state.level == LEVEL_9
+        await client.post("/broker/topics", {"name": "t", "schema": {"name": "s"}})
+        assert await set_schema(client) == "plain-json"
 
 
 async def test_protobuf_has_one_kind_of_json():
@@ -142,7 +132,7 @@ async def test_protobuf_has_one_kind_of_json():
 
 @pytest.mark.parametrize(("encoding", "expected"), [("plain-json", [1]), ("avro-json", [0.49, 1]), ("json", [1])])
 async def test_decode_names_the_kind_of_json_in_a_topic_without_a_schema(encoding, expected):
-    async with running(**AT_LEVEL_0) as client:
+    async with running() as client:
         await register(client, "s", PRICED)
         await produce(client, "t", {"price": "1"}, {"price": "d"})
         for schema in ({"schema": "s"}, {"schema_text": PRICED}):
@@ -153,7 +143,6 @@ async def test_decode_names_the_kind_of_json_in_a_topic_without_a_schema(encodin
         status = await until_read(client, "copy")
         assert [row["price"] for row in await exported(client, "out")] == expected
         assert ("plain-json" in str(status.get("warnings"))) == (encoding == "json")
-        assert (client.node.broker.state.level == LEVEL_9) == (encoding != "json")
 
 
 @pytest.mark.parametrize("encoding", ["plain-json", "avro-json", "binary"])

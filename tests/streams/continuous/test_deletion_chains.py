@@ -68,7 +68,7 @@ async def test_a_chain_that_exists_can_be_put_again(client):
     assert not (await put(client, "table", TABLE))["created"]
 
 
-async def test_a_pipeline_of_the_previous_release_keeps_running_after_its_upgrade(client):
+async def test_a_pipeline_of_an_earlier_release_keeps_running_after_its_upgrade(client):
     await put(client, "table", TABLE)
     await pipeline(client, "orders", "middle", described="")
     await pipeline(client, "orders", "middle", described="tombstones=lost")

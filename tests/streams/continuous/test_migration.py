@@ -1,6 +1,6 @@
 """A query that an earlier release stored continues with its position, state and counters, and its table is repaired.
 
-The stored forms are spelt out here. ``tests/system/upgrades/test_stored_queries.py`` has the previous release write them.
+The stored forms are spelt out here. ``tests/system/upgrades/test_stored_queries.py`` has release 0.14.0 write them.
 """
 
 import json
@@ -9,7 +9,7 @@ import msgspec
 import pytest
 
 from ayder.kv.commands import namespace_prefix
-from ayder.model.commands import LEVEL_9, StreamStep
+from ayder.model.commands import StreamStep
 from ayder.streams.continuous.group_state import FIRST_SPILL
 from ayder.streams.continuous.plan import stored_inputs
 from ayder.streams.continuous.state_codec import pack, unpack
@@ -18,7 +18,6 @@ from ayder.streams.continuous.steps import table_key_of_fields, truncate_key
 from tests.streams.stream_requests import produce, put, put_stored, records, suspended, table, until_read
 from tests.support.in_process import running
 
-AT_LEVEL_8 = {"cluster__raise_feature_level": "manual"}
 T = 1_700_000_040_000
 SOURCE = {"topic": "t", "partitions": "all"}
 SUM = {"op": "sum", "field": "n", "as": "n"}
@@ -96,17 +95,15 @@ async def test_a_request_for_earlier_rules_is_refused(rules, query):
         assert client.node.broker.state.catalogue.by_name.keys() == {"t"}
 
 
-async def test_a_watermark_is_stored_by_partition_only_from_level_9():
+async def test_a_watermark_by_source_is_then_stored_by_partition():
     async def stored_times(time_ms):
         await produce(client, "t", {"u": "a", "at": time_ms})
         await until_read(client, "q")
         _counters, (times, *_), _counts = unpack(client.node.broker.state.streams.by_name["q"].metadata)
         return times
 
-    async with running(**AT_LEVEL_8) as client:
+    async with running() as client:
         await store(client, 2, WINDOWED, time_ms=T)
-        assert await stored_times(T + 1) == (T + 1,)
-        assert (await client.post("/admin/feature-level/raise"))["feature_level"] >= LEVEL_9
         assert await stored_times(T + 2) == msgspec.msgpack.encode([((0, 0), T + 2)])
 
 

@@ -4,7 +4,7 @@ import msgspec
 import pytest
 import trio
 
-from ayder.model.commands import LEVEL_9, StreamStep
+from ayder.model.commands import StreamStep
 from ayder.streams.continuous.plan import build_query, decode_spec
 from ayder.streams.continuous.spec import read_stream
 from ayder.streams.continuous.state_codec import pack, unpack
@@ -20,7 +20,6 @@ SESSION = {"type": "session", "gap_ms": 1000, "time_field": "at"}
 COUNT = {"source": {"topic": "t"}, "window": SECOND, "aggregate": {"group_by": ["u"]}, "into": {"topic": "out"}}
 SELF_JOIN = JOIN | {"left": {"topic": "t"}, "right": {"topic": "t"}, "into": {"topic": "out"}}
 ONE_PARTITION = {"topics__default_partitions": 1}
-AT_LEVEL_8 = {"cluster__raise_feature_level": "manual"}
 
 
 def now(client):
@@ -35,7 +34,7 @@ def stored_watermark(client):
     return unpack(client.node.broker.state.streams.by_name["q"].metadata)[1]
 
 
-async def store_as_previous_release(client, definition, *, wait_s=0):
+async def store_with_future_watermark(client, definition, *, wait_s=0):
     """Store a query whose event time is a year ahead, in the state in which release 0.14.0 left it."""
     await write(client, now(client) + YEAR)
     await put(client, "q", definition | {"future_times": True})
@@ -90,9 +89,8 @@ async def test_how_far_a_time_that_is_ahead_advances_event_time(settings, lead_m
         assert list(await table(client, "out")) == [f"u=ann@{time_ms - time_ms % 1000}"]
 
 
-@pytest.mark.parametrize("settings", [{}, AT_LEVEL_8], ids=["level 9", "level 8"])
-async def test_a_restart_inside_an_upload_does_not_let_a_wrong_time_make_the_rest_late(settings):
-    async with running(**ONE_PARTITION, **settings) as client:
+async def test_a_restart_inside_an_upload_does_not_let_a_wrong_time_make_the_rest_late():
+    async with running(**ONE_PARTITION) as client:
         await write(client, now(client) - YEAR)
         await put(client, "q", COUNT)
         await until_read(client, "q")
@@ -101,7 +99,7 @@ async def test_a_restart_inside_an_upload_does_not_let_a_wrong_time_make_the_res
             await trio.sleep(1)
             await write(client, now(client) - YEAR)
         assert (await until_read(client, "q"))["late"] == 0
-        assert len(stored_watermark(client)) == (3 if settings else 4)
+        assert len(stored_watermark(client)) == 4
 
 
 async def test_an_empty_partition_still_holds_the_watermark_after_a_restart():
@@ -128,26 +126,13 @@ def test_the_stored_form_at_level_9_does_not_change():
     assert loaded.clocks.dump() == stored
 
 
-async def test_only_future_times_raises_the_feature_level():
-    async with running(**ONE_PARTITION, **AT_LEVEL_8) as client:
+async def test_a_stored_definition_does_not_spell_out_the_newer_defaults():
+    async with running(**ONE_PARTITION) as client:
         await write(client, 0)
         state = client.node.broker.state
         await put(client, "q", SELF_JOIN | {"future_times": False, "window": JOIN["window"] | {"allowed_lateness_ms": None}})
-        await put(client, "tried", COUNT | {"future_times": True}, query="?dry_run=1")
-        assert state.level < LEVEL_9
         assert b"future_times" not in state.streams.by_name["q"].spec
         assert b"allowed_lateness_ms" not in state.streams.by_name["q"].spec
-
-        await put(client, "forecast", COUNT | {"future_times": True})
-        assert state.level == LEVEL_9
-
-
-async def test_future_times_is_refused_beside_a_member_of_the_previous_release(monkeypatch):
-    async with running(**AT_LEVEL_8) as client:
-        await write(client, 0)
-        monkeypatch.setattr(client.node.levels, "_member_levels", lambda: {"n2": LEVEL_9 - 1})
-        assert (await put(client, "q", COUNT | {"future_times": True}, ok=None))["error"] == "not_supported"
-        assert client.node.broker.state.catalogue.by_name.keys() == {"t"}
 
 
 @pytest.mark.sampled
@@ -155,7 +140,7 @@ async def test_future_times_is_refused_beside_a_member_of_the_previous_release(m
 @pytest.mark.parametrize("wait_s", [0, 20], ids=["open", "closed by the clock"])
 async def test_a_stored_watermark_in_the_future_recovers(definition, wait_s):
     async with running(**ONE_PARTITION) as client:
-        await store_as_previous_release(client, definition, wait_s=wait_s)
+        await store_with_future_watermark(client, definition, wait_s=wait_s)
         await write(client, now(client))  # its window may have been written already
         before = await until_read(client, "q")
         assert before["watermark_ms"] <= now(client) + 1000
@@ -171,7 +156,7 @@ async def test_a_stored_watermark_in_the_future_recovers(definition, wait_s):
 
 async def test_a_stored_future_time_does_not_reach_the_watermark_through_idle_partitions():
     async with running(topics__default_partitions=2) as client:
-        await store_as_previous_release(client, COUNT)
+        await store_with_future_watermark(client, COUNT)
         await trio.sleep(12)
         await write(client, now(client), partition=1)
         assert (await until_read(client, "q"))["late"] == 0

@@ -43,7 +43,7 @@ async def query(client, name, source, into, **more):
 
 
 async def pipeline(client, source, into, *, key_field=None, described="tombstones=skipped", checks=(), ok=200):
-    """Send the transaction with which a pipeline would copy a topic. Without ``described``, it is of the previous release."""
+    """Send the transaction with which a pipeline would copy a topic. Without ``described``, it is of an earlier release."""
     await client.post("/broker/topics", {"name": into, "partitions": 1})
     produced = []
     partition = 0

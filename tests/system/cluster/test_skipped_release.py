@@ -34,7 +34,7 @@ def assert_has(cluster, name, *keys):
 
 def test_a_skipped_release_is_named_on_both_sides(tmp_path):
     (tmp_path / "old").mkdir()
-    old = old_code(released_source("0.13.0", tmp_path / "old"))
+    old = old_code(released_source("0.14.0", tmp_path / "old"))
     with Cluster(tmp_path, stable_leader=False) as cluster:
         cluster.startup_code = dict.fromkeys(cluster.names, old)
         cluster.start()

@@ -9,6 +9,7 @@ import time
 import pytest
 
 from tests.support.server import Server
+from tests.support.undecided_json import command_with_undecided_topics
 from tests.support.waiting import wait_for
 from tests.system.console.chromium import CHROMIUM
 from tests.system.console.helpers import Node
@@ -28,12 +29,9 @@ ENCODINGS = ("plain-json", "avro-json", "json", "binary")
 
 @pytest.fixture(scope="module")
 def node(tmp_path_factory):
-    """Start a node with a topic of sales named after each encoding. Only a topic from before level 9 can have ``json``."""
-    with Server(tmp_path_factory.mktemp("node"), cluster__raise_feature_level="manual") as server:
-        node = Node(server.start())
-        node.call("PUT", "/schemas/number", {"type": "avro", "schema": '"long"'})
-        node.call("POST", "/broker/topics", {"name": "json", "partitions": 1, "schema": {"name": "number"}})
-        node.call("POST", "/admin/feature-level/raise", b"")
+    """Start a node with a topic of sales named after each encoding."""
+    with Server(tmp_path_factory.mktemp("node")) as server:
+        node = Node(server.start(command=command_with_undecided_topics("json")))
         node.call("PUT", "/schemas/sale", {"type": "avro", "schema": json.dumps(SALE)})
         for encoding in ENCODINGS:
             node.call("POST", "/broker/topics", {"name": encoding, "partitions": 1})

@@ -26,21 +26,16 @@ VARYING = {
     "/admin/snapshot": "bytes ms",
 }
 """For the requests that match each pattern, the fields whose values depend on chance, the machine or the release."""
-CHANGED = {
-    "/hooks/|/schemas|/ha/|/admin/|shared|retrying|events": "batch_id index as_of_index applied_index commit_index kv_index"
-    " last_synced_batch_id",
-    "/broker/erase": "id",
-    "/broker/topics": "encoding",
-    "/members/": "sequence member assignment",
-    "/admin/checkup": "kv",
-}
-"""The same for values that this release changes. The first dead letter now takes another log entry, for an erasure's link."""
-ADDED = {"GET /streams$": "next_after", "/members/": "has_peers", "GET /broker/groups/shared$": "topics silent_ms"}
+VARYING_HEADERS = {b"ayder-release", b"ayder-feature-level"}
+CHANGED = {}
+"""Like ``VARYING``, for values that this release changes."""
+ADDED = {}
 """The same for fields that the newest release does not have."""
-ADDED_HEADERS = {b"ayder-release", b"ayder-feature-level"}
-NEW_ROUTES = "/encode-batch"
-REJECTED = r"unknown|=xml|=hex|partiton|ttl=5|order\?version"
-"""Matches the requests that now get 400, where the newest release ignored a part, or rejected it with a warning as well."""
+ADDED_HEADERS = set()
+NEW_ROUTES = []
+"""Patterns for the requests that the newest release has no route for."""
+REJECTED = []
+"""Patterns for the requests that now get 400, and that the newest release accepted."""
 
 
 def comparable(exchange):
@@ -50,7 +45,7 @@ def comparable(exchange):
         body = _replaced(body, f',"{name}":', lambda _value: "")
     for name in _fields_for(exchange, VARYING) + _fields_for(exchange, CHANGED):
         body = _replaced(body, f'"{name}":', lambda value, name=name: f'"{name}":{type(value).__name__}')
-    headers = {name: value for name, value in exchange.headers.items() if name not in ADDED_HEADERS}
+    headers = {name: value for name, value in exchange.headers.items() if name not in VARYING_HEADERS | ADDED_HEADERS}
     return f"{exchange.request}\n{exchange.status} {headers}\n{body}"
 
 
@@ -61,6 +56,10 @@ def _replaced(body, prefix, replacement):
         return body
     value, end = json.JSONDecoder().raw_decode(rest)
     return before + replacement(value) + _replaced(rest[end:], prefix, replacement)
+
+
+def _matches(exchange, patterns):
+    return any(re.search(pattern, exchange.request) for pattern in patterns)
 
 
 def _fields_for(exchange, fields_by_pattern):
@@ -81,9 +80,9 @@ def test_the_responses_equal_those_of_the_newest_release(exchanges, tmp_path):
 
     reports = []
     for expected, actual in zip(released, exchanges, strict=True):
-        if re.search(REJECTED, actual.request):
+        if _matches(actual, REJECTED):
             assert actual.status == 400, actual
-        elif re.search(NEW_ROUTES, actual.request):
+        elif _matches(actual, NEW_ROUTES):
             assert expected.status == 404, expected
         elif comparable(expected) != comparable(actual):
             reports.append(f"release: {comparable(expected)}\n   main: {comparable(actual)}")

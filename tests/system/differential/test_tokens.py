@@ -1,7 +1,5 @@
 """On every route, tokens get the same statuses, error codes and missing actions as from the newest release."""
 
-import re
-
 import pytest
 
 from tests.http.access import two_teams
@@ -17,21 +15,14 @@ TOKENS = [
     "*", "admin", "metrics", "schemas", "schemas:read", "schemas:write", "produce", "consume", "read", "kv", "read:red-*",
     "produce:red-*", "consume:red-*", DATA, f"{DATA},admin", f"{DATA},schemas:read", f"{DATA},schemas:write",
 ]  # fmt: skip
-NEW_ROUTES = ("/encode-batch",)
+NEW_ROUTES = ()
 ANONYMOUS = ["read:red-*", "admin", f"{DATA},schemas:read"]
-
-
-def forced(requests):
-    """Force the deletions of queues and groups, which the newest release carries out although they have leases."""
-    for method, target, body in requests:
-        is_refused = method == "DELETE" and re.fullmatch(r"/broker/(groups|queue/[^/]+)/[^/]+", target)
-        yield method, f"{target}?force=1" if is_refused else target, body
 
 
 def all_requests():
     released = [route for route in PROTECTED if not route.template.endswith(NEW_ROUTES)]
     routes = sorted(released, key=lambda route: (route.method == "DELETE", route.template == "/broker/topics/{topic}"))
-    valid = [request for route in routes for team in TEAMS for request in forced(two_teams.requests_of(route, team))]
+    valid = [request for route in routes for team in TEAMS for request in two_teams.requests_of(route, team)]
     malformed = [(method, target, b"{") for method, target, body in valid if body]
     misnamed = [(method, target.replace("blue-", "%20"), body) for method, target, body in valid if "blue-" in target]
     return [*malformed, *misnamed, *two_teams.FOR_ALL_TOPICS, *valid]
@@ -55,12 +46,6 @@ def all_cases():
     return with_tokens + [shared | {"scopes": scopes, "is_anonymous": True} for scopes in ANONYMOUS]
 
 
-def with_bare_action(outcome):
-    """Remove the name from a missing scope of the kinds for which the newest release gives a name only to some tokens."""
-    *rest, scope = outcome
-    return *rest, scope and re.sub(r"\b(admin|schemas:read|schemas:write|kv):[\w.:*-]+", r"\1", scope)
-
-
 @pytest.mark.parametrize("third", range(3))
 def test_tokens_keep_their_rights_and_statuses(third, tmp_path):
     cases = all_cases()[third::3]
@@ -70,4 +55,4 @@ def test_tokens_keep_their_rights_and_statuses(third, tmp_path):
 
     assert {200, 400, 401, 403, 404, 409} <= {status for outcomes in released for _, status, _, _ in outcomes}
     for case, expected, actual in zip(cases, released, current, strict=True):
-        assert list(map(with_bare_action, actual)) == list(map(with_bare_action, expected)), case["scopes"]
+        assert actual == expected, case["scopes"]

@@ -9,7 +9,7 @@ import pytest
 
 import ayder
 from ayder.model.commands import NEWEST_LEVEL
-from tests.support.releases import COMMITS, NEWEST
+from tests.support.releases import COMMITS, NEWEST, version_key
 from tests.system.docs.pages import DOCS, ROOT, text_of
 
 HISTORY = re.compile(
@@ -46,8 +46,9 @@ def history_in(text: str) -> list[str]:
 @pytest.mark.parametrize("page", pages_about_today(), ids=lambda page: str(page.relative_to(ROOT)))
 def test_a_page_says_nothing_about_other_releases(page: Path) -> None:
     text = page.read_text(encoding="utf-8")
-    if page.name == "benchmarks.md":  # it names the release that each table measured, and compares with the previous one
-        text = text.replace(NEWEST, "").replace(ayder.__version__, "")
+    if page.name == "benchmarks.md":  # it names the release that each table measured, and compares with the one before
+        for release in [*sorted(COMMITS, key=version_key)[-2:], ayder.__version__]:
+            text = text.replace(release, "")
     assert history_in(text) == [], "move these sentences to the upgrade page"
 
 

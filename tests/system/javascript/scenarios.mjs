@@ -183,6 +183,8 @@ export async function aNodeThatIsMoreThanOneReleaseAwayIsNoticed() {
   const old = await at(-2);
   await assert.rejects(old.request("GET", "/ready"), { code: "not_supported", outcome: "not_applied" });
   await assert.rejects(old.publish(topic, "a"), { code: "not_supported", outcome: "unknown" });
+  const unnamed = await throughProxy(() => ({ status: 200, headers: { "ayder-node": "n" }, body: "{}" }));
+  await assert.rejects(unnamed.request("GET", "/ready"), { code: "not_supported" });
   await (await at(2)).request("GET", "/ready");
   assert.ok(wasWarned("does not support this client"));
 }
@@ -552,21 +554,6 @@ export async function keysStayInOrder() {
 export async function partitionsStayInOrderAndAreGivenUp() {
   await keepsOrder("partition");
   assert.deepEqual((await api("GET", queue)).workers, [null, null, null, null]);
-}
-
-export async function anOlderNodeCannotBreakTheOrderOfAPartition() {
-  await fill(["a", "b"]);
-  const older = await throughProxy(async (url, pass) => {
-    const reply = await pass(url.replace("&one_per_partition=1", ""));
-    return { ...reply, headers: { ...reply.headers, "ayder-warning": "one_per_partition is not a parameter of this endpoint" } };
-  });
-  const done = [];
-  const working = work((job) => done.push(job), { concurrency: 2, order: "partition" }, older);
-  await until(() => wasWarned("0.10.0"));
-  stop.abort();
-  await working;
-  assert.deepEqual(done, []);
-  assert.deepEqual(await jobs(), [["a", "waiting", 0], ["b", "waiting", 0]]);
 }
 
 export async function failedJobsBecomeDeadLetters() {
@@ -957,13 +944,4 @@ export async function aReadStartsAtADate() {
   await fill([0]);
   assert.deepEqual(await readAll({ start: new Date("2020-01-01") }), [0]);
   assert.deepEqual(await readAll({ start: new Date("2100-01-01") }), []);
-}
-
-export async function anOlderNodeThatIgnoresTheBoundsOfAReadIsNoticed() {
-  await fill([0]);
-  const older = await throughProxy((url, pass) => pass(url.replace(/\b(since|until|end_offset)=[^&]*&/, "")));
-  for (const bound of [{ since: 0 }, { until: 0 }, { endOffset: 0 }]) {
-    await assert.rejects(older.read(topic, { partition: 0, ...bound }).next(), { code: "not_supported" });
-  }
-  assert.deepEqual(await readAll({ partition: 0 }, older), [0]);
 }

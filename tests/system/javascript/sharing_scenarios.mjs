@@ -483,17 +483,3 @@ export async function aTransactionForAnotherGroupThrows() {
   const consumer = new Running({ handle: (record) => commitInTransaction(record, client, { group: "mistyped" }) });
   await assert.rejects(consumer.done, /mistyped cannot commit it/);
 }
-
-export async function aLeaderOfThePreviousReleaseGetsTheCommitOfASlowHandlerWithoutItsMember() {
-  await create();
-  await fill(["slow", "next"]);
-  let hasLeft = false;
-  const heartbeat = async (pass) => changed(await pass(), { has_peers: undefined });
-  const commit = (pass, body) => (hasLeft && [body].flat()[0].member ? { status: 200, body: "{}" } : pass());
-  async function handle(record) {
-    hasLeft = record.text() === "slow";
-    if (hasLeft) await until(async () => (await members()).length === 0);
-  }
-  const consumer = new Running({ via: await intercepting({ heartbeat, commit }), handle, handlerTimeoutMs: 1 });
-  assert.deepEqual(await consumer.stopAfter(2), ["slow", "next"]);
-}

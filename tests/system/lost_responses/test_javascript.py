@@ -2,13 +2,12 @@
 
 import json
 import re
-from itertools import pairwise
 
 import pytest
 
 from ayder.http.once import is_administrative
 from ayder.http.routes import table
-from tests.support.server import Server
+from tests.support.releases import ROOT
 from tests.support.soak import in_soak
 from tests.support.waiting import LONG_LEASE_S
 from tests.system.javascript.programs import HERE
@@ -249,32 +248,14 @@ def test_an_administrative_request_with_a_key_spares_later_work(cell, kind):
 
 
 @pytest.mark.slow
-def test_below_level_9_an_administrative_request_is_not_repeated(tmp_path):
-    with Server(tmp_path, cluster__raise_feature_level="manual") as node:
-        node.start()
-        with Cell(node, "drop-response", 0, only="DELETE") as cell:
-            cell.fill()
-            source = """
-                const sending = bus.request("DELETE", `/broker/topics/${name}`, { idempotencyKey: name });
-                await assert.rejects(sending, { outcome: "unknown" });
-            """
-            cell.js(source)
-            assert [request.split()[0] for request in cell.proxy.requests] == ["GET", "DELETE"]
-
-
-@pytest.mark.slow
 def test_the_client_and_the_node_agree_on_which_paths_are_administrative(node):
-    """The client reads the feature level only before an administrative request."""
     routes = [route for route in table() if not route.read_only and not route.template.startswith(("/admin", "/ha"))]
-    requests = [(route.method, re.sub(r"\{.*?\}", "none", route.template)) for route in routes]
-    source = """
-        for (const [method, path] of requests) {
-          await connect().request(method, path, { body: { reset: true }, idempotencyKey: name }).catch(() => {});
-        }
+    cases = [(route.method, re.sub(r"\{.*?\}", "none", route.template), is_administrative(route)) for route in routes]
+    source = f"""
+        const {{ classify }} = await import("{(ROOT / "ayder/http/javascript/client/raw_requests.js").as_uri()}");
+        for (const [method, path, expected] of {json.dumps(cases)}) {{
+          assert.equal(Boolean(classify(method, path, {{ reset: true }}).isAdministrative), expected, method + " " + path);
+        }}
     """
     with Cell(node) as cell:
-        cell.js(f"const requests = {json.dumps(requests)};" + source)
-        after_health = [later for earlier, later in pairwise(cell.proxy.requests) if earlier == "GET /health"]
-    assert after_health == [
-        " ".join(request) for request, route in zip(requests, routes, strict=True) if is_administrative(route)
-    ]
+        cell.js(source)

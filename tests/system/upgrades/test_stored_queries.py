@@ -1,4 +1,4 @@
-"""Queries that the previous release stored under each version of the rules survive an upgrade, a rollback and an upgrade.
+"""Queries that were stored under each version of the rules survive an upgrade, a rollback and an upgrade.
 
 The records are chosen so that the versions store them differently. After each upgrade, every query must have the results of
 its counterpart of version 8, which needs no migration.
@@ -17,6 +17,7 @@ from tests.system.upgrades.rolling import replace
 pytestmark = [pytest.mark.chaos, pytest.mark.slow]
 
 THIS_CHECKOUT = ""
+LAST_WITH_ALL_RULES = "0.14.0"
 T = 1_700_000_040_000
 SOURCE = {"topic": "t"}
 TOTALS = [{"op": "sum", "field": "n", "as": "n"}]
@@ -84,9 +85,10 @@ def check(cluster, *, total):
 
 def test_an_upgrade_a_rollback_and_another_upgrade(tmp_path):
     (tmp_path / "old").mkdir()
+    (tmp_path / "first").mkdir()
     previous_release = old_code(released_source(NEWEST, tmp_path / "old"))
     with Cluster(tmp_path, size=1, stable_leader=False) as cluster:
-        cluster.startup_code["n1"] = previous_release
+        cluster.startup_code["n1"] = old_code(released_source(LAST_WITH_ALL_RULES, tmp_path / "first"))
         cluster.start("n1")
         create_queries(cluster)
         produce(cluster, 0)

@@ -24,6 +24,7 @@ from ayder.client import Client, Invalid
 from tests.http.webhooks.hooks import URL_SECRET, secret_file
 from tests.support.server import Server
 from tests.support.sqs import signed_headers
+from tests.support.undecided_json import command_with_undecided_topics
 from tests.support.waiting import HANG_S, wait_for
 from tests.system.values.ways import run_cli
 
@@ -276,11 +277,8 @@ def node(tmp_path_factory):
     secrets = [secret_file(directory, "secret", URL_SECRET)]
     hooks = json.dumps([{"name": name, "topic": name, "scheme": "url", "secret_files": secrets} for name in SETTINGS])
     settings = {"storage__segment_bytes": 64 << 20, "storage__segment_blocks": 32_768, "auth__insecure_dev": "true"}
-    server = Server(directory, webhooks__in=hooks, cluster__raise_feature_level="manual", **settings)
-    with server, Client(server.start(), token="dev") as client:
-        client.api("PUT", "/schemas/number", {"type": "avro", "schema": '"long"'})
-        client.topic("avro_upgraded").create(1, schema={"name": "number"})
-        client.api("POST", "/admin/feature-level/raise")
+    server = Server(directory, webhooks__in=hooks, **settings)
+    with server, Client(server.start(command=command_with_undecided_topics("avro_upgraded")), token="dev") as client:
         for language, schema in SCHEMAS.items():
             client.api("PUT", f"/schemas/{language}", {"type": language, "schema": schema})
         yield client, server.url

@@ -29,7 +29,7 @@ from ayder.client.records import as_bytes
 from ayder.client.requests import retry_policy
 
 _KEYS_PER_TRANSACTION: Final = 100
-_ONE_BY_ONE_CODES: Final = ("kv_full", "storage_full", "not_supported", "payload_too_large")
+_ONE_BY_ONE_CODES: Final = ("kv_full", "storage_full", "payload_too_large")
 """The errors of a transaction that single deletions may not get."""
 
 

@@ -1,4 +1,4 @@
-"""The header in which a worker says whether a full disk made an attempt fail. Older nodes would reject a field of the body."""
+"""The header in which a worker says whether a full disk made an attempt fail."""
 
 from __future__ import annotations
 

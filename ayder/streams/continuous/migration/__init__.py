@@ -14,6 +14,5 @@ Up to   Stored form                                            Converted in
 5       table keys of several fields whose end is cut off      ``table_keys``
 ======  =====================================================  ===============
 
-Invariant: below feature level 9, release 0.14.0 can load whatever is stored. A leader of that release writes the old forms
-again, so each new task of a query looks for them. Finding none changes nothing.
+Each new task of a query looks for these forms. Finding none changes nothing.
 """

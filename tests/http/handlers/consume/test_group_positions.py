@@ -106,7 +106,7 @@ async def test_a_purge_rejects_an_end_cursor():
         await client.call("PUT", "/broker/queue/t/g", {}, ok=200)
         cursor = (await client.get(TOPIC))["next_cursor"]
         refusal = await client.post("/broker/queue/t/g/purge", {"end_cursor": cursor}, ok=400)
-        assert "unknown field" in refusal["message"]  # a client of 0.14.0 then sends the purge without it
+        assert "unknown field" in refusal["message"]
         assert await values(client, TOPIC) == ["0"]
 
 

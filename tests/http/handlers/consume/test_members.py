@@ -68,7 +68,6 @@ async def test_a_poll_gets_only_the_records_of_its_assignment():
     async with one_member() as (client, ann):
         await split(ann)
         page = await ann.read()
-        assert page["assigned"]
 
         async def produce():
             for partition in (1, 0):
