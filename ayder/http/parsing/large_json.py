@@ -27,20 +27,22 @@ _AT: Final = " - at `$"
 
 
 def decode_in_steps(decode: Callable[[bytes], Any], text: bytes, meter: WorkMeter, max_operations: int = 0) -> Any:
-    """Return ``decode(text)``, computed in short steps. ``decode`` must decode a msgspec struct that forbids unknown fields.
+    """Return ``decode(text)``, computed in short steps. ``decode`` must decode structs that forbid unknown fields.
 
     Progress is reported to ``meter``. Raises the same errors as ``decode``.
 
-    ``max_operations`` limits the length of an array of objects, which in practice holds a transaction's operations. A longer one
+    ``max_operations`` limits the length of an array of objects, such as a transaction's operations. A longer one
     raises ``AyderError`` (payload_too_large). The limit is enforced only for large documents, so the caller must check it too.
     """
     if _has_few_values(text):
         return decode(text)
-    return _Steps(meter, max_operations).decode(decode.__self__.type, text, "")  # type: ignore[attr-defined]
+    if not text.lstrip().startswith(b"{"):  # an object's syntax is checked as it is split into fields
+        text = bytes(msgspec.json.decode(text, type=msgspec.Raw))
+    return _Steps(meter, max_operations).decode(decode.__self__.type, text.lstrip(), "")  # type: ignore[attr-defined]
 
 
 def too_many_operations(limit: int, note: str = "") -> AyderError:
-    message = f"a transaction can contain at most {limit} operations; split this one into smaller transactions{note}"
+    message = f"a request can contain at most {limit} operations; split this one into smaller ones{note}"
     return AyderError(ErrorCode.PAYLOAD_TOO_LARGE, message, max_operations=limit)
 
 
@@ -61,7 +63,7 @@ class _Steps:
             return _decode(kind, text, path)
         for option in alternatives(kind):
             origin = get_origin(option)
-            if is_struct(option) and (not path or text.startswith(b"{")):
+            if is_struct(option) and text.startswith(b"{"):
                 return self._struct(option, text, path)
             if origin is list and is_struct(element := get_args(option)[0]) and text.startswith(b"["):
                 return self._structs(element, text, path)
@@ -83,7 +85,7 @@ class _Steps:
 
     def _structs(self, kind: Any, text: bytes, path: str) -> list[Any]:
         elements = array_elements(text, self._max_operations, self._meter)
-        assert elements is not None, "the enclosing object was valid JSON"
+        assert elements is not None, "the whole document was valid JSON"
         if len(elements) > self._max_operations:
             raise too_many_operations(self._max_operations)
         return [self.decode(kind, element, f"{path}[{number}]") for number, element in enumerate(elements)]

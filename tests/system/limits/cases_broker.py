@@ -5,11 +5,12 @@ from __future__ import annotations
 import base64
 
 from tests.support.waiting import wait_for
-from tests.system.limits.generator import CONTROL_BODY, INT64, MAX_TOPICS, NAME, OneOf, Range, Request, case, compact
+from tests.system.limits.generator import INT64, MAX_TOPICS, NAME, PRODUCE_BODY, OneOf, Range, Request, case, compact
 
 PARTITIONS = Range(1024, minimum=1)
 COUNT = Range(INT64, 0, minimum=0)
 GROUP = Range(NAME, 8)
+COMMITS = 10_000
 
 
 def long_enough(limit):
@@ -69,15 +70,20 @@ def delete_before(api, partition, offset):
 
 
 # -- consumer groups ------------------------------------------------------------------------------------------------
-@case("POST /broker/commit", group=Range(NAME, 8, minimum=1), partition=Range(3, 0, minimum=0), offset=Range(5, minimum=0))
+@case(
+    "POST /broker/commit",
+    body_limit=PRODUCE_BODY,
+    group=Range(NAME, 8, minimum=1),
+    partition=Range(3, 0, minimum=0),
+    offset=Range(5, minimum=0),
+)
 def commit(api, group, partition, offset):
     body = {"topic": api.shared_topic(4, records=5), "group": api.name(group), "partition": partition, "next_offset": offset}
     return Request("/broker/commit", body)
 
 
-@case("POST /broker/commit", form=OneOf("one cursor", "cursors", "offsets"), group=OneOf(8, NAME))
+@case("POST /broker/commit", body_limit=PRODUCE_BODY, form=OneOf("one cursor", "cursors", "offsets"), group=OneOf(8, NAME))
 def commit_many_partitions(api, form, group):
-    """Send as many commits as fit in the body."""
     topic = api.shared_topic(1024, records=1)
     cursor = api.get(f"/broker/topics/{topic}/records?limit=10000")["next_cursor"]
     position = {"partition": 1023, "offset": 0} if form == "offsets" else {"cursor": cursor}
@@ -85,8 +91,8 @@ def commit_many_partitions(api, form, group):
     def one():
         return {"topic": topic, "group": api.name(group), **position}
 
-    count = 1 if form == "one cursor" else (CONTROL_BODY - 1) // (len(compact(one())) + 1)
-    return Request("/broker/commit", [one() for _ in range(count)], expands=form == "cursors")
+    count = {"one cursor": 1, "cursors": COMMITS // 1024, "offsets": COMMITS}[form]
+    return Request("/broker/commit", [one() for _ in range(count)])
 
 
 @case("POST /broker/groups/{group}/reset", group=GROUP, partitions=OneOf(1, 1024), to=OneOf("latest", "earliest", "tail:1"))

@@ -145,6 +145,11 @@ def transaction_filler(api, filler, field):
     return Request("/broker/transaction", b'{"operations":[{"produce":{%b}}]}' % record, beyond=True)
 
 
+@costly("POST /broker/commit", filler=FILLER, start=OneOf(b"", b'{"cursor":'))
+def commit_filler(api, filler, start):
+    return Request("/broker/commit", start + FILLERS[filler](PRODUCE_BODY - 200) + b"}" * bool(start), beyond=True)
+
+
 # -- schemas ----------------------------------------------------------------------------------------------------------
 def topic_of_items(api, kind, encoding, fields):
     """Return a topic whose values are a list of records, each with so many optional fields."""

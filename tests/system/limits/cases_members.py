@@ -100,7 +100,7 @@ def commit_with_dead_letter(api, reason):
     return Request("/broker/transaction", {"operations": [{"commit": commit}]})
 
 
-@case("POST /broker/commit", member=OneOf(8, NAME), is_set=OneOf(False, True))
+@case("POST /broker/commit", body_limit=PRODUCE_BODY, member=OneOf(8, NAME), is_set=OneOf(False, True))
 def commit_as_member(api, member, is_set):
     topic = api.shared_topic(SET_PARTITIONS, records=1)
     path = f"/broker/records?topics={topic}&" if is_set else f"/broker/topics/{topic}/records?"
@@ -114,7 +114,7 @@ def commit_as_member(api, member, is_set):
     return Request("/broker/commit", body if is_set else body | {"topic": topic}, verify=verify)
 
 
-@case("POST /broker/commit", name=OneOf(8, NAME, NAME + 1), partitions=OneOf(1, 1024, 1025))
+@case("POST /broker/commit", body_limit=PRODUCE_BODY, name=OneOf(8, NAME, NAME + 1), partitions=OneOf(1, 1024, 1025))
 def commit_as_unshared_consumer(api, name, partitions):
     """A header beyond the limits is ignored."""
     group = api.name()

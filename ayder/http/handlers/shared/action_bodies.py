@@ -1,4 +1,4 @@
-"""Decodes the JSON bodies of transactions, queue requests and schemas, which may be megabytes long, in a thread."""
+"""Decodes the JSON bodies of transactions, commits, queue requests and schemas, which may be megabytes long, in a thread."""
 
 from __future__ import annotations
 
