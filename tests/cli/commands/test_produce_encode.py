@@ -130,7 +130,7 @@ def test_create_and_set_take_the_framing(cli, client):
     assert cli("topic", "create", "unframed", "--framing", "confluent").code == 2
 
 
-@pytest.mark.parametrize("has_batches", [True, False], ids=["in batches", "on a node without that route"])
+@pytest.mark.parametrize("has_batches", [True, False], ids=["in batches", "on a node whose limits are too low for a batch"])
 def test_many_values_keep_their_keys_order_and_line_numbers(cli, client, monkeypatch, has_batches):
     count = 1100 if has_batches else 30
     requests = []
@@ -138,7 +138,9 @@ def test_many_values_keep_their_keys_order_and_line_numbers(cli, client, monkeyp
 
     def counted(encoder, path, *arguments):
         requests.append(path)
-        return send(encoder, path if has_batches else path.replace("-batch", "-unknown"), *arguments)
+        if path.endswith("-batch") and not has_batches:
+            raise Invalid("the body is too large", code="payload_too_large")
+        return send(encoder, path, *arguments)
 
     monkeypatch.setattr(Encoder, "_send", counted)
     topic = binary_topic(cli, client, "avro", AVRO)

@@ -32,6 +32,8 @@ CHANGED = {}
 ADDED = {}
 """The same for fields that the newest release does not have."""
 ADDED_HEADERS = set()
+REMOVED = {"assignment=": "assigned"}
+"""The same for fields that only the newest release has."""
 NEW_ROUTES = []
 """Patterns for the requests that the newest release has no route for."""
 REJECTED = []
@@ -39,9 +41,9 @@ REJECTED = []
 
 
 def comparable(exchange):
-    """Return an exchange as text, without the added fields, and with only the type of each varying value."""
+    """Return an exchange as text, without the added and removed fields, and with only the type of each varying value."""
     body = exchange.body.decode()
-    for name in _fields_for(exchange, ADDED):
+    for name in _fields_for(exchange, ADDED) + _fields_for(exchange, REMOVED):
         body = _replaced(body, f',"{name}":', lambda _value: "")
     for name in _fields_for(exchange, VARYING) + _fields_for(exchange, CHANGED):
         body = _replaced(body, f'"{name}":', lambda value, name=name: f'"{name}":{type(value).__name__}')

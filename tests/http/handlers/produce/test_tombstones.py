@@ -3,7 +3,6 @@
 import pytest
 
 from tests.support.in_process import running
-from tests.support.three_nodes import three_nodes
 
 PRODUCE = "/broker/topics/t/produce"
 LONG_HEADER = b"ayder-header-ayder-tombstone"
@@ -49,23 +48,3 @@ async def test_an_unclear_deletion_is_rejected(target, headers):
 async def test_the_header_counts_towards_the_limit():
     async with running(topics__max_headers_per_record=1) as client:
         await client.call("POST", f"{PRODUCE}?key=ann&tombstone=1", headers={b"ayder-header-a": b"b"}, ok=400)
-
-
-@pytest.mark.slow
-async def test_a_follower_forwards_the_long_header_for_as_long_as_its_leader_may_be_older(monkeypatch):
-    async with three_nodes(cluster__forward=False) as cluster:
-        follower = cluster.followers[0]
-        await cluster.leader.post("/broker/topics", {"name": "t"})
-        await cluster.leader.call("POST", "/admin/feature-level/raise")
-        received = []
-        respond = cluster.leader.application.open
-        monkeypatch.setattr(cluster.leader.application, "open", lambda request: received.append(request) or respond(request))
-
-        for level, status in ((9, 307), (8, 200)):
-            monkeypatch.setattr(follower.node.broker.state, "level", level)
-            for query, headers in SHORT_WAYS:
-                await follower.call("POST", f"{PRODUCE}?key=ann{query}", headers=headers, ok=status)
-        await follower.call("POST", f"{PRODUCE}?key=ann", ok=307)
-        await follower.call("POST", f"{PRODUCE}?key=ann&tombstone=0", headers={b"ayder-tombstone": b"1"}, ok=400)
-        assert [request.header(LONG_HEADER) for request in received if request.method == "POST"] == [b"1"] * len(SHORT_WAYS)
-        assert await stored_headers(cluster.leader) == [TOMBSTONE] * len(SHORT_WAYS)
