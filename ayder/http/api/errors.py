@@ -60,6 +60,8 @@ class _Details(LocalRead, total=False):
     committed: Annotated[bool, "True if the write is stored, although not yet on every voter"]
     refused: Annotated[list[Refusal] | int, "The rejected receipts or jobs; for a transaction, their number"]
     member: Annotated[str, "The group member that has lost its lease or partition"]
+    filter: Annotated[dict[str, str], "The queue's filter, which the request would have replaced"]
+    combined_filter: Annotated[dict[str, str], "A filter that selects the records of that one and of the request's"]
     mistakes: list[Mistake]
     epoch: Annotated[str | None, "The topic's current epoch"]
     expired: Annotated[bool, "Whether the key has expired"]

@@ -101,7 +101,8 @@ function filterForm(queue) {
     header: new TextField("Header", { placeholder: "any", hint: "Such as type:order.*,refund.made" }),
   };
   fields.header.isConverted = true; // the node removes spaces
-  const save = (changes, current) => write("PUT", [...queue.path, "filter"], { body: withoutNulls({ ...current, ...changes }) });
+  const save = (changes, current) =>
+    write("PUT", [...queue.path, "filter"], { query: { force: 1 }, body: withoutNulls({ ...current, ...changes }) });
   const confirm = (changes) => {
     if (Object.values(changes).every((condition) => condition === null)) return true;
     const consequence = "This queue will skip the records that do not match, including those that it has not read yet.";

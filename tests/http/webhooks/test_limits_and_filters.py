@@ -81,7 +81,7 @@ async def test_a_filter_is_stored_again_for_a_recreated_topic_or_queue(tmp_path,
 @pytest.mark.sampled
 @pytest.mark.parametrize("earlier_filter", [None, {}, {"key_prefix": "us."}])
 async def test_a_hook_sends_nothing_until_its_filter_is_stored(tmp_path, monkeypatch, out, earlier_filter):
-    async def refuse(*_arguments):
+    async def refuse(*_arguments, **_options):
         raise AyderError(ErrorCode.NOT_SUPPORTED, "a member is too old")
 
     async with receiving() as receiver, configured(tmp_path, "") as node:
@@ -126,7 +126,7 @@ async def test_a_waiting_hook_reads_nothing_under_another_filter(tmp_path, out, 
         await keyed(node.client, ("eu.ann", "first"))
         await until(lambda: receiver.calls and node.outbound()["pending"] == 0)
         topic = node.client.node.broker.state.catalogue.by_name["t"]
-        await node.client.node.queues.set_filter(topic, "g", other)
+        await node.client.node.queues.set_filter(topic, "g", other, is_forced=True)
         await keyed(node.client, ("us.bob", "unwanted"), ("eu.ann", "second"))
         await until(lambda: node.outbound()["pending"] == 0)
         assert receiver.bodies == [b"first", b"second"]

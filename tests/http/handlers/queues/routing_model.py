@@ -65,7 +65,7 @@ class Model:
         self.ends = [0] * PARTITIONS
         self.dead_letters = []
         self.dead = 0
-        self.accepts = FILTERS[0][1]
+        self.filter, self.accepts = FILTERS[0]
         self.limits = {}
         self.last_rate = None
         """The latest limits that had a rate. The bucket keeps filling at that rate after it is removed."""
@@ -272,8 +272,13 @@ class Model:
 
     async def change_filter(self, choices=FILTERS):
         if "filter" in self.features:
-            body, self.accepts = self.random.choice(choices)
-            await self.client.call("PUT", f"{QUEUE}/filter", body, ok=200)
+            body, accepts = self.random.choice(choices)
+            is_forced = self.random.random() < 0.7
+            is_refused = bool(self.filter and body and body != self.filter) and not is_forced
+            await self.client.call("PUT", f"{QUEUE}/filter?force={int(is_forced)}", body, ok=409 if is_refused else 200)
+            if is_refused:
+                return
+            self.filter, self.accepts = body, accepts
             # The queue is free to choose how far it reads ahead, so that one fact is taken from the node.
             (queue,) = [one for one in self.client.node.broker.state.queues.by_id.values() if one.group == "g"]
             first_unread = [records.frontier for records in queue.in_flight.values()]

@@ -55,7 +55,7 @@ async def set_limits(client, **limits):
 
 
 async def set_filter(client, **conditions):
-    await client.call("PUT", f"{QUEUE}/filter", conditions, ok=200)
+    await client.call("PUT", f"{QUEUE}/filter?force=1", conditions, ok=200)
 
 
 async def send_keys(client, *keys):

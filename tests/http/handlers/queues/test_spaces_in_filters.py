@@ -43,5 +43,5 @@ async def test_a_filter_is_stored_without_the_spaces_so_that_every_release_reads
 async def test_a_stored_space_keeps_its_meaning():
     async with running() as client:
         await send_each_type(client)
-        await client.node.queues.set_filter(client.node.broker.topic("t"), "g", QueueFilter("", "type: order"))
+        await client.node.queues.set_filter(client.node.broker.topic("t"), "g", QueueFilter("", "type: order"), is_forced=True)
         assert values_in(await client.post(f"{QUEUE}/receive")) == [" order"]

@@ -5,6 +5,9 @@ Leases are held from one step to the next, so the limit must survive whatever ha
 
 from dataclasses import dataclass, replace
 
+import pytest
+
+from ayder.client import Conflict
 from tests.system.aging.application import HALF_HOUR_MS, HOUR_MS, Feature
 
 TOPIC = "errands"
@@ -145,6 +148,8 @@ class Routing(Feature):
         await self.acknowledge(METERED, received)
 
     async def check(self):
+        with pytest.raises(Conflict):
+            await self.client.queue(TOPIC, "capped").filter(key_prefix="us.")
         for queue, jobs in self.jobs.items():
             listed = (await self.api("GET", f"{queue}/jobs", limit=1000))["jobs"]
             assert {job["preview"] for job in listed} - {""} == {job.value for job in jobs}  # an erased job has no value
