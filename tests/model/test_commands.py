@@ -38,6 +38,7 @@ from ayder.model.commands import (
     SetJobRetention,
     SetQueueFilter,
     SetQueueLimits,
+    SetQueuePatternFilter,
     SetRetention,
     SetStreamState,
     SetTopicSchema,
@@ -61,7 +62,7 @@ TAGS = {
     ClaimPartitions: 26, DeleteQueue: 27, GrowTopic: 28, Erase: 29,
     EraseWithCopies: 41, ErasingStep: 30, SetIdempotencyPolicy: 31,
     RequireLevel: 33, SetJobRetention: 34, SetQueueLimits: 35, SetQueueFilter: 36, CreatePriorityTopic: 37,
-    CreateCheckedPriorityTopic: 38, SetIdempotencyBudget: 39,
+    CreateCheckedPriorityTopic: 38, SetIdempotencyBudget: 39, SetQueuePatternFilter: 42,
 }  # fmt: skip
 
 

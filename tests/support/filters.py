@@ -16,6 +16,7 @@ FILTERS = (
     {"header": "TYPE:*"},
     {"header": "type:a*b,a:b,é,order"},
     {"header": "t:a*,xx*"},
+    {"header": "type:*.made,x*x*x,*é*,order.*."},
     {"header": "ayder-erased:*"},
     {"key": "ann", "header": "type:*"},
     {"key_prefix": "a", "header": "Type:order.*"},
@@ -40,7 +41,7 @@ def matches(conditions, message):
     if "header" not in conditions:
         return True
     name, values = conditions["header"].split(":", 1)
-    pattern = "|".join(re.escape(value[:-1]) + ".*" if value[-1] == "*" else re.escape(value) for value in values.split(","))
+    pattern = "|".join(re.escape(value).replace(r"\*", ".*") for value in values.split(","))
     return any(re.fullmatch(pattern, value) for own, value in headers.items() if own.lower() == name.lower())
 
 

@@ -16,7 +16,7 @@ import msgspec
 from ayder.broker.state.containers import ARRAY, MAP
 from ayder.broker.state.in_flight import InFlightImage, InFlightRecords, RowGroup
 from ayder.broker.state.queues import BY_KEY, Queue, QueueTable
-from ayder.model.commands import QueueFilter, QueueLimits, QueueSettings
+from ayder.model.commands import QueueFilter, QueueLimits, QueuePatternFilter, QueueSettings
 
 _encode = msgspec.msgpack.Encoder().encode
 
@@ -37,7 +37,9 @@ class QueueImage(msgspec.Struct, array_like=True, frozen=True, omit_defaults=Tru
     """Written only if true. Older releases never see it, because a queue can be paused only once all nodes run 0.4.0."""
     limits: QueueLimits | None = None
     filter: QueueFilter | None = None
-    """The last two fields need feature level 5, and are written only if either is set."""
+    """This field and the previous one need feature level 5, and are written only if either is set."""
+    is_pattern_filter: bool = False
+    """Whether ``filter`` is a ``QueuePatternFilter``. Written only if true, which needs feature level 10."""
 
 
 class QueuesImage(msgspec.Struct, array_like=True, frozen=True):
@@ -64,10 +66,16 @@ def queues_of(image: QueuesImage) -> QueueTable:
             growths=list(saved.growths),
             is_paused=saved.is_paused,
             limits=saved.limits,
-            filter=saved.filter,
+            filter=_filter_of(saved),
         )
         table.add(queue)
     return table
+
+
+def _filter_of(saved: QueueImage) -> QueueFilter | None:
+    if saved.filter is not None and saved.is_pattern_filter:
+        return QueuePatternFilter(saved.filter.key_prefix, saved.filter.header)
+    return saved.filter
 
 
 class _PartitionSnapshot(msgspec.Struct):
@@ -131,6 +139,8 @@ def _snapshot_queue(queue: Queue) -> _QueueSnapshot:
 
 def _optional_fields(queue: Queue) -> tuple[object, ...]:
     """Return the ``QueueImage`` fields after ``in_flight``. Trailing defaults are omitted, for the sake of older releases."""
+    if isinstance(queue.filter, QueuePatternFilter):
+        return (queue.growths.copy(), queue.is_paused, queue.limits, queue.filter, True)
     if queue.limits is not None or queue.filter is not None:
         return (queue.growths.copy(), queue.is_paused, queue.limits, queue.filter)
     if queue.is_paused:

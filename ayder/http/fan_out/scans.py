@@ -76,6 +76,8 @@ class Scan(Generic[S]):
             examining_us = self._count // _KEYS_PER_US
         else:
             examining_us = self._weight // _HEADER_BYTES_PER_US
+        if matcher.header is not None:
+            examining_us *= matcher.header.relative_cost
         return 5 * len(candidates) + examining_us
 
     def _uses_index(self, matcher: Matcher) -> bool:

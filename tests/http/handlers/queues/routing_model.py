@@ -20,6 +20,7 @@ FILTERS = [
     ({}, lambda key, kind: True),
     ({"key_prefix": "eu."}, lambda key, kind: key in ("eu.ann", "eu.bob")),
     ({"header": "Type:order.*,refund.made"}, lambda key, kind: kind in ("order.made", "order.paid", "refund.made")),
+    ({"header": "type:*.made,o*r.p*"}, lambda key, kind: kind in ("order.made", "order.paid", "refund.made")),
     ({"key_prefix": "eu", "header": "type:*"}, lambda key, kind: key not in ("us.cy", "") and kind is not None),
 ]
 """Each filter, and which of the keys and types above it accepts."""

@@ -39,7 +39,7 @@ class Routing(Feature):
         self.jobs = {CAPPED: [], METERED: []}
         await self.api("POST", "/broker/topics", {"name": TOPIC, "priorities": PRIORITIES})
         await self.api("PUT", f"{CAPPED}/filter", {"key_prefix": "eu."})
-        await self.api("PUT", f"{METERED}/filter", {"header": "type:mail.*"})
+        await self.api("PUT", f"{METERED}/filter", {"header": "type:m*l.*"})
         await self.api("PUT", f"{METERED}/limits", {"rate": PER_HOUR, "period_ms": PERIOD_MS, "burst": PER_HOUR})
         await self.change_concurrency()
 
