@@ -1,8 +1,12 @@
 """A member that skips a release in a rolling upgrade says which one to step through, keeps its data, and can go back."""
 
+import sys
+
 import pytest
 
+from ayder.client import Client, Invalid
 from tests.support.releases import old_code, released_source
+from tests.support.server import Server
 from tests.support.waiting import wait_for
 from tests.system.cluster.local import Cluster
 
@@ -73,3 +77,12 @@ def test_a_skipped_release_is_named_on_both_sides(tmp_path):
         cluster.start("n3")
         assert_has(cluster, "n3", "before", "meanwhile", "after")
         assert ADVICE not in str(readiness(cluster, leader))
+
+
+def test_a_client_refuses_a_node_that_names_no_release(tmp_path):
+    (tmp_path / "old").mkdir()
+    command = [sys.executable, "-c", old_code(released_source("0.14.0", tmp_path / "old"))]
+    with Server(tmp_path) as server, Client(server.start(command=command), token="dev") as client:
+        records = client.topic("*").read()
+        with pytest.raises(Invalid, match="upgrade the nodes"):
+            next(records)
