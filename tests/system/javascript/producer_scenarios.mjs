@@ -13,7 +13,7 @@ const BAD = { headers: { "": "x" } };
 const work = (handle, options, via = client) => via.work(topic, "g", handle, { leaseMs: NEVER_MS, signal, ...options });
 const jobs = async () => (await api("GET", `${queue}/jobs`)).jobs.map((job) => [job.preview, job.state, job.attempt]);
 /** Calls a function outside any handler's context, as a shared queue does. */
-const loosely = AsyncResource.bind((call) => call());
+const outside = AsyncResource.bind((call) => call());
 await create(output);
 
 /** Return a producer whose requests wait until `letStore` is called. */
@@ -22,6 +22,30 @@ async function stalledProducer(options) {
   const stalled = await throughProxy((_url, pass) => mayStore.then(() => pass()));
   return { producer: stalled.producer(output, options), letStore };
 }
+
+/** Return a producer whose first request fails as a whole. */
+async function producerWithOutage(options) {
+  let requests = 0;
+  const failing = await throughProxy((_url, pass) => (++requests === 1 ? refusal(507, "storage_full") : pass()));
+  return failing.producer(output, options);
+}
+
+/** Run one job for each of the `handlers`, all at once, and return the names of those that are not acknowledged. */
+async function failedAmong(handlers, options) {
+  const names = Object.keys(handlers);
+  await fill(names);
+  const { promise: haveStarted, resolve } = deferred();
+  let started = 0;
+  async function handle(job) {
+    if (++started === names.length) resolve(stop.abort());
+    await haveStarted;
+    await handlers[job.text()](job);
+  }
+  await work(handle, { concurrency: names.length, backoffMs: [NEVER_MS], ...options });
+  return (await jobs()).map(([name]) => name);
+}
+
+const ignore = () => {};
 
 // -- Outside handlers --------------------------------------------------------------------------------------------------------
 
@@ -76,6 +100,25 @@ export async function noRecordOvertakesABatchThatHasFailed() {
   await assert.rejects(producer.send(2), /create a new one/);
   await assert.rejects(producer.flush(), /create a new one/);
   assert.equal(requests, 1);
+}
+
+export async function everyFlushThatWaitsForALostRecordThrows() {
+  const producer = client.producer(output);
+  const visit = (value) => producer.send(value, BAD) && producer.flush();
+  const results = await Promise.allSettled([visit(0), producer.flush(), producer.send(1) && producer.flush()]);
+  assert.deepEqual(results.map(({ reason }) => reason?.status), [400, 400, 400]);
+  await producer.flush();
+}
+
+export async function answeringForManyLossesHidesNoOther() {
+  const producer = client.producer(output);
+  const sendMany = () => range(300).map(() => producer.send(undefined));
+  await Promise.allSettled(sendMany());
+  await producer.flush();
+  const sent = sendMany();
+  await setImmediate();
+  await Promise.allSettled(sent.slice(0, -1));
+  await assert.rejects(producer.flush(), TypeError);
 }
 
 export async function theBufferIsBounded() {
@@ -152,9 +195,9 @@ export async function aRejectedRecordFailsOnlyItsJobUnlessTheHandlerHasHadTheErr
   assert.deepEqual(await valuesIn(output), [1, 2, 3, 4, 5]);
 }
 
-export async function aLooseRecordCountsForTheJobThatIsRunning() {
+export async function aStrayRecordCountsForTheJobThatIsRunning() {
   const producer = client.producer(output);
-  const send = (...record) => loosely(() => producer.send(...record));
+  const send = (...record) => outside(() => producer.send(...record));
   const handlers = {
     good: () => void send(1),
     ignores: () => void send(-1, BAD),
@@ -177,6 +220,93 @@ export async function aProducerThatOnlyJobsUseGoesOnAfterAnOutage() {
   }
   await work(handle, { backoffMs: [] });
   assert.deepEqual([await valuesIn(output), await jobs()], [[2], []]);
+}
+
+export async function aVisitorAnswersOnlyForItsOwnRecord() {
+  const producer = await producerWithOutage();
+  const visit = deferred();
+  const failed = await failedAmong({
+    sends: () => producer.send(1) && visit.promise,
+    "sends nothing": () => void visit.resolve(outside(() => producer.send(2).catch(ignore))),
+  });
+  assert.deepEqual(failed, ["sends"]);
+  await producer.send(3);
+  assert.deepEqual(await valuesIn(output), [3]);
+}
+
+export async function onlyTheCallThatSentARecordCanAnswerForIt() {
+  const producer = client.producer(output);
+  const { promise: isCaught, resolve } = deferred();
+  let sent;
+  const failed = await failedAmong({
+    sends: () => (sent = producer.send(1, BAD)) && isCaught,
+    listens: () => sent.catch(resolve),
+  });
+  assert.deepEqual(failed, ["sends"]);
+}
+
+export async function aStrayRecordIsDroppedAloneAndAFlushExcusesOnlyItsCall() {
+  const producer = client.producer(output);
+  const failed = await failedAmong({
+    flushes: () => outside(() => void producer.send(-1, BAD)) ?? assert.rejects(producer.flush(), { status: 400 }),
+    "goes on": async () => void (await producer.send(1), producer.send(2)),
+    "lets a visitor flush": () => outside(() => assert.rejects(producer.flush(), { status: 400 })),
+  });
+  assert.deepEqual([failed, await valuesIn(output)], [["goes on", "lets a visitor flush"], [1, 2]]);
+}
+
+export async function aCallKeepsItsEarlierRecordsAndGoesOnOnceItHasHadTheError() {
+  const producer = client.producer(output);
+  async function handle() {
+    for (const value of [1, undefined, -1]) producer.send(value);
+    await assert.rejects(producer.send(-2), TypeError);
+    producer.send(2);
+  }
+  assert.deepEqual([await failedAmong({ handle }), await valuesIn(output)], [[], [1, 2]]);
+}
+
+export async function aHandlerThatOutlastsItsTimeoutFailsNoOtherJob() {
+  await fill(["late", "next"]);
+  const producer = client.producer(output);
+  const [nextHasStarted, hasSent] = [deferred(), deferred()];
+  const handlers = {
+    late: () => nextHasStarted.promise.then(() => hasSent.resolve(void producer.send(1, BAD))),
+    next: () => nextHasStarted.resolve(stop.abort()) ?? hasSent.promise,
+  };
+  await work((job) => handlers[job.text()](), { timeoutMs: 1, backoffMs: [NEVER_MS] });
+  assert.deepEqual((await jobs()).map(([name]) => name), ["late"]);
+}
+
+export async function withoutHoldingCommitsOnlyTheSendersFlushThrowsAndTheProducerGoesOn() {
+  const producer = await producerWithOutage({ holdsCommits: false });
+  const failed = await failedAmong({
+    "flushes late": async () => {
+      producer.send(-1);
+      await until(() => wasWarned("not known to be stored"));
+      await producer.send(1);
+      await assert.rejects(producer.flush(), { status: 507 });
+    },
+    "sends nothing": () => producer.flush(),
+  });
+  await producer.flush();
+  assert.deepEqual([failed, await valuesIn(output)], [[], [1]]);
+}
+
+export async function aScriptsStoppedProducerWorksAgainOnceACallUsesIt() {
+  const producer = await producerWithOutage();
+  await assert.rejects(producer.send(-1), { status: 507 });
+  await assert.rejects(producer.send(-2), /create a new one/);
+  assert.deepEqual(await failedAmong({ sends: () => void producer.send(1) }), []);
+  await producer.send(2);
+  assert.deepEqual(await valuesIn(output), [1, 2]);
+}
+
+export async function anAcknowledgementOutsideTheHandlersContextWaitsForItsOutput() {
+  function handle({ receipt }) {
+    client.producer(output).send(0, BAD);
+    return outside(() => api("POST", `${queue}/ack`, { receipts: [receipt] }).catch(ignore));
+  }
+  assert.deepEqual(await failedAmong({ handle }), ["handle"]);
 }
 
 export async function aTransactionCannotAcknowledgeAJobWhoseOutputIsRejected() {
@@ -219,12 +349,51 @@ export async function aRejectedRecordEndsAConsumerAfterItHasCommittedTheEarlierO
     assert.deepEqual(await unread(), ["2", "3"]);
   }
   assert.ok(wasWarned("offset 2 of partition 0"));
+  assert.deepEqual(await valuesIn(output), [0, 1]);
 }
 
-export async function aLooseRecordCountsForTheConsumersRunningCall() {
+export async function aVoidCallThatThrowsDoesNotHideTheLoss() {
+  await fill(range(2));
+  const producer = client.producer(output);
+  const handle = (record) => (record.json() === 0 ? void producer.send(0, BAD) : Promise.reject(new Error("void")));
+  await assert.rejects(new Running({ handle }).done, { status: 400 });
+  assert.deepEqual([await unread(), warnings.length], [["0", "1"], 1]);
+}
+
+export async function aConsumerIsNotExcusedByAnotherThatSharesItsProducer() {
+  await fill(range(1));
+  const producer = await producerWithOutage();
+  const [isReady, hasSent, isCaught] = [deferred(), deferred(), deferred()];
+  const catches = () => stop.abort(isReady.resolve()) ?? hasSent.promise.then(() => producer.send(1).catch(isCaught.resolve));
+  const other = client.consume(topic, "other", catches, { signal });
+  await isReady.promise;
+  const consumer = new Running({ handle: () => hasSent.resolve(void producer.send(0)) ?? isCaught.promise });
+  await assert.rejects(consumer.done, { status: 507 });
+  await other;
+  assert.deepEqual(await unread(), ["0"]);
+}
+
+export async function aVisitorsCaughtRejectionDoesNotStopAConsumer() {
+  await fill(range(2));
+  const producer = client.producer(output);
+  const visit = (value) => outside(() => void Promise.allSettled([producer.send(value, BAD)]));
+  const consumer = new Running({ handle: (record) => visit(record.json() === 0 ? 0 : undefined) });
+  await Promise.race([consumer.done, consumer.stopAfter(2)]);
+  assert.deepEqual([await unread(), warnings], [[], []]);
+}
+
+export async function lostOutputOfOnRebalanceEndsAConsumer() {
+  await fill(range(1));
+  const producer = client.producer(output);
+  const consumer = new Running({ onRebalance: () => void producer.send(0, BAD), handle: () => assert.fail() });
+  await assert.rejects(consumer.done, { status: 400 });
+  assert.deepEqual(await unread(), ["0"]);
+}
+
+export async function aStrayRecordCountsForTheConsumersRunningCall() {
   await fill(range(4));
   const producer = client.producer(output);
-  const handle = (record) => void loosely(() => producer.send(record.value, record.json() === 2 ? BAD : {}));
+  const handle = (record) => void outside(() => producer.send(record.value, record.json() === 2 ? BAD : {}));
   const consumer = new Running({ handle });
   await assert.rejects(Promise.race([consumer.done, consumer.stopAfter(4)]), { status: 400 });
   assert.deepEqual(await unread(), ["2", "3"]);
@@ -244,8 +413,50 @@ export async function withRetriesARejectedRecordIsAFailedAttempt() {
   const handle = (record) => void producer.send(record.value, record.json() === 1 ? BAD : {});
   const deadLetter = `dead-${topic}`;
   const consumer = new Running({ handle, deadLetter, maxAttempts: 2, backoffMs: [] });
-  assert.deepEqual(await consumer.stopAfter(4), [..."0112"]);
+  await until(async () => (await valuesIn(output)).length === 2);
+  await consumer.stop();
+  assert.match(consumer.seen.join(""), /^012?12$/);
   assert.deepEqual([await valuesIn(output), await valuesIn(deadLetter), await unread()], [[0, 2], [1], []]);
+}
+
+export async function withRetriesCallsShareRequests() {
+  await fill(range(3));
+  const { producer, letStore } = await stalledProducer();
+  const consumer = new Running({ handle: (record) => void producer.send(record.value), backoffMs: [] });
+  await until(() => consumer.seen.length === 3);
+  letStore();
+  await consumer.stop();
+  assert.deepEqual([await valuesIn(output), await unread()], [[0, 1, 2], []]);
+}
+
+/** With one attempt, a void call that counted would make a dead letter. */
+export async function withRetriesEachRecordHasItsOutputOnceAndInOrderOrIsADeadLetter() {
+  await create(topic, 3);
+  const deadLetter = `dead-${topic}`;
+  await create(deadLetter);
+  const producer = client.producer(output);
+  let state = 1;
+  const draw = (choices) => choices[(state = (state * 48_271) % 2_147_483_647) % choices.length];
+  const handlers = {
+    sends: (value) => void producer.send(value),
+    awaits: (value) => producer.send(value),
+    flushes: (value) => producer.send(value) && producer.flush(),
+    "is rejected": (value) => void producer.send(value, BAD),
+    "is unencodable": () => void producer.send(undefined),
+    throws: () => Promise.reject(new Error()),
+  };
+  const kinds = [...Array(12).fill("sends"), ...Object.keys(handlers)];
+  const values = range(120).map((id) => ({ id, kind: draw(kinds), partition: draw(range(3)) }));
+  const isGood = ({ kind }) => ["sends", "awaits", "flushes"].includes(kind);
+  const byPartition = (all) => all.toSorted((one, other) => one.partition - other.partition);
+  await client.publishBatch(topic, values.map((value) => ({ value, partition: value.partition })));
+
+  const handle = (record) => handlers[record.json().kind](record.json());
+  const consumer = new Running({ handle, deadLetter, maxAttempts: 1, commitIntervalMs: 5, pageSize: 25 });
+  await Promise.race([consumer.done, until(async () => (await unread()).length === 0)]);
+  await consumer.stop();
+  assert.deepEqual(byPartition(await valuesIn(output)), byPartition(values.filter(isGood)));
+  assert.deepEqual(byPartition(await valuesIn(deadLetter)), byPartition(values.filter((value) => !isGood(value))));
 }
 
 export async function handlersWaitBeforeTheyFillTheBuffer() {

@@ -42,6 +42,7 @@ export class Attempt {
   #abortReason;
   #controller;
   #hasTimedOut = false;
+  #hasEnded = false;
 
   constructor(topic, message) {
     this.job = new Job(topic, message, this);
@@ -65,7 +66,7 @@ export class Attempt {
 
   /** Abort the job's signal, if its handler is still running. */
   abort(reason) {
-    if (!this.output.isOpen || this.#abortReason) return;
+    if (this.#hasEnded || this.#abortReason) return;
     this.#abortReason = reason;
     this.#controller?.abort(reason);
   }
@@ -76,7 +77,8 @@ export class Attempt {
     } catch (error) {
       this.#noteError(error);
     }
-    this.output.close();
+    this.#hasEnded = true;
+    if (timeoutMs === undefined) this.output.close();
     if (this.#hasTimedOut) this.failure = { reason: describe(this.#abortReason), isPermanent: false };
   }
 
@@ -103,9 +105,11 @@ export class Attempt {
       };
       timer = setTimeout(timeOut, timeoutMs).unref(); // a worker that has stopped must not keep the process alive
     });
+    const call = async () => this.output.track(handle, this.job);
     try {
-      await Promise.race([this.output.track(handle, this.job), abandoned]);
+      await Promise.race([call().finally(() => this.output.close()), abandoned]);
     } finally {
+      this.output.abandon();
       clearTimeout(timer);
     }
   }

@@ -5,7 +5,7 @@ import { setImmediate } from "node:timers/promises";
 import { describeWithCauses } from "./errors.js";
 import { FIRST_BACKOFF_MS, LAST_REQUEST } from "./limits.js";
 import { TimestampMerge } from "./merge.js";
-import { Output, OutputQueue } from "./output.js";
+import { OutputQueue } from "./output_queue.js";
 import { GroupRecord, checkedPage, isErased } from "./records.js";
 import { stringify } from "./values.js";
 import { onAbort, pause, timeUntil } from "./waiting.js";
@@ -41,9 +41,11 @@ export class Consumer {
   /** For each partition, the commit of its last handled record after that cursor, until it is committed. */
   #uncommittedOffsets = new Map();
   #awaitingOutput = new OutputQueue(
-    (entries) => this.#noteHandled(entries),
-    (error, entries) => this.#stopForOutput(error, entries),
+    (entries) => this.noteHandled(entries),
+    (error, entries) => this.noteLostOutput(error, entries),
   );
+  /** The error with which the consumer ends, because output is lost. */
+  #outputError;
   #merge;
 
   constructor(policy, options, partitions) {
@@ -66,7 +68,7 @@ export class Consumer {
     this.hasFailed = results.some(({ status }) => status === "rejected");
     await this.commitLast();
     await Promise.all(tasks); // throws the error that stopped the consumer, if any
-    if (this.#awaitingOutput.failure) throw this.#awaitingOutput.failure;
+    if (this.#outputError) throw this.#outputError;
   }
 
   /** Start no further call of the handler. */
@@ -96,6 +98,16 @@ export class Consumer {
     return this.policy.sendNow("POST", "/broker/commit", call);
   }
 
+  newOutput() {
+    return this.#awaitingOutput.newOutput();
+  }
+
+  /** Wait for the output of the calls that have returned, and return whether any is lost. Later calls are then void. */
+  async hasLostOutput() {
+    if (!this.#awaitingOutput.isEmpty) await this.#awaitingOutput.settled();
+    return this.#awaitingOutput.failure !== undefined;
+  }
+
   callHandler(entries, output) {
     const { handle, batching } = this.options;
     return output.track(handle, batching ? entries.map(({ record }) => record) : entries[0].record);
@@ -103,15 +115,16 @@ export class Consumer {
 
   /** Call the handler, and finish the entries if it returns. */
   async handle(entries) {
-    const output = new Output(this.#awaitingOutput);
+    const output = this.newOutput();
     try {
       await this.callHandler(entries, output);
     } catch (error) {
+      output.close();
+      if (await this.hasLostOutput()) return;
       this.reportFailure(error, entries);
       throw error;
-    } finally {
-      output.close();
     }
+    output.close();
     this.finish(entries, output);
   }
 
@@ -124,7 +137,9 @@ export class Consumer {
     this.policy.warn(`the handler failed for ${this.placeOf(entries)}: ${describeWithCauses(error)}`);
   }
 
-  #stopForOutput(error, entries) {
+  /** A call has returned, and then turned out to have failed. All earlier ones are handled. */
+  noteLostOutput(error, entries) {
+    this.#outputError = error;
     this.stop();
     this.reportFailure(error, entries);
   }
@@ -213,7 +228,7 @@ export class Consumer {
       const commit = { group: this.options.group, topic, topic_id: page.topic_ids[topic], partition, offset, member };
       const isSamePartition = previous?.commit.partition === partition && previous.commit.topic === topic;
       const name = isSamePartition ? previous.partitionName : partitionName(commit); // hashing a new string for each is slow
-      previous = { record, commit, partitionName: name, mergeTimeMs: 0, dueAt: 0, cursor: "" };
+      previous = { record, commit, partitionName: name, mergeTimeMs: 0, dueAt: 0, calledAt: 0, cursor: "" };
       entries.push(previous);
     }
     return entries;
@@ -253,7 +268,7 @@ export class Consumer {
       while (this.mustWait && !signal.aborted) await pause(FIRST_BACKOFF_MS, signal);
       if (signal.aborted) return;
       await this.handle(this.waiting.splice(0, count));
-      if (this.#awaitingOutput.isFull) await this.#awaitingOutput.settled();
+      if (this.#awaitingOutput.mustSettle) await this.#awaitingOutput.settled();
 
       if (performance.now() >= yieldAt) {
         await setImmediate();
@@ -262,10 +277,10 @@ export class Consumer {
     }
   }
 
-  #noteHandled(entries) {
+  noteHandled(entries) {
     for (const { commit, partitionName: name, cursor } of entries) {
       if (cursor && !this.hasGap) this.#noteHandledUpTo(cursor);
-      else this.#uncommittedOffsets.set(name, commit);
+      else if (commit) this.#uncommittedOffsets.set(name, commit);
     }
   }
 

@@ -3,7 +3,6 @@
 import { describeWithCauses, withCauses } from "./errors.js";
 import { CLEANUP_MS } from "./limits.js";
 import { segment } from "./names.js";
-import { Output } from "./output.js";
 import { isRejection, noteDeletedTopic } from "./rejections.js";
 import { Turn } from "./turn.js";
 import { timeUntil } from "./waiting.js";
@@ -21,6 +20,8 @@ const DEAD_LETTER_RETRY_MS = 5000;
  *
  * A call that times out is abandoned. The turn then ends with a release, so that the call can no longer commit. The same goes for
  * a call that fails while one of its transactions may still be applied.
+ *
+ * Lost output is a failed attempt too. It ends the turn, because later calls, in any partition, have become void.
  */
 export class RetryingTurn extends Turn {
   #mustRelease = false;
@@ -94,15 +95,25 @@ export class RetryingTurn extends Turn {
   }
 
   async handle(entries) {
-    const commits = entries.map(({ commit }) => commit);
-    const isDead = this.#retries.failureOf(commits[0])?.isDead;
-    const isFinished = isDead ? await this.#writeDeadLetter(entries) : await this.#attempt(entries, commits);
-    if (!isFinished) return;
+    const [{ commit }] = entries;
+    const isSuspect = this.#retries.isSuspect(commit);
+    const isFinished = await (this.#retries.failureOf(commit)?.isDead ? this.#writeDeadLetter(entries) : this.#attempt(entries));
+    // A suspect's output is likely to be lost again, so no later call starts before that is known.
+    if (!isFinished || (isSuspect && (await this.hasLostOutput()))) return;
 
-    this.finish(entries);
-    this.#retries.noteFinished(commits);
     const hasIncompleteBatch = this.waiting.length > 0 && this.waiting.length < this.batchSize;
     if (!hasIncompleteBatch) this.#endIfRetryIsDue(false);
+  }
+
+  noteHandled(entries) {
+    super.noteHandled(entries);
+    if (entries[0].commit) this.#retries.noteFinished(entries.map(({ commit }) => commit));
+  }
+
+  noteLostOutput(error, entries) {
+    this.stop();
+    this.#mustRelease ||= this.member.hasUnsettledCommit;
+    this.#noteFailure(entries, { error, isHang: false });
   }
 
   #endIfRetryIsDue(areOthersIdle) {
@@ -113,37 +124,45 @@ export class RetryingTurn extends Turn {
   }
 
   /** Call the handler, and return whether the entries are finished. That includes a record that has become a dead letter. */
-  async #attempt(entries, commits) {
-    const startedAt = performance.now();
-    const outcome = await this.#callWithTimeout(entries);
-    if (!outcome) return true;
+  async #attempt(entries) {
+    const output = this.newOutput();
+    entries[0].calledAt = performance.now();
+    const outcome = await this.#callWithTimeout(entries, output);
+    if (!outcome) {
+      this.finish(entries, output);
+      return true;
+    }
 
-    this.#mustRelease = outcome.isHang || this.member.hasUnsettledCommit;
+    this.#mustRelease ||= outcome.isHang || this.member.hasUnsettledCommit;
+    if (await this.hasLostOutput()) return false;
     const rejection = withCauses(outcome.error).find((error) => isRejection(error, this.assignment));
     if (rejection) throw rejection;
-    if (this.member.hasEnded) {
-      this.stop(); // the loss of the partition may have caused the failure
-      return false;
-    }
     if (this.#mustRelease) this.stop();
-
-    const problem = `the handler failed for ${this.placeOf(entries)}`;
-    if (entries.length > 1) {
-      this.#retries.noteFailedBatch(commits, startedAt, performance.now());
-      this.policy.warn(`${problem}, so its records come again one at a time: ${describeWithCauses(outcome.error)}`);
-      this.stop();
-      return false;
-    }
-    const failure = this.#retries.noteAttempt(commits[0], outcome, startedAt, performance.now());
-    const next = failure.isDead ? "it becomes a dead letter" : `it is retried in ${timeUntil(failure.pausedUntil)} ms`;
-    this.policy.warn(`${problem} in attempt ${failure.attempts}, so ${next}: ${failure.reason}`);
-    if (failure.isDead) return this.#writeDeadLetter(entries);
-    this.dropPartition(entries[0].partitionName);
+    const failure = this.#noteFailure(entries, outcome);
+    if (failure?.isDead) return this.#writeDeadLetter(entries);
+    if (failure) this.dropPartition(entries[0].partitionName);
+    else this.stop();
     return false;
   }
 
+  /** Note a failed call. If it counts as an attempt, return its record's failure. */
+  #noteFailure(entries, outcome) {
+    if (this.member.hasEnded) return undefined; // the loss of the partition may have caused the failure
+    const [{ commit, calledAt }] = entries;
+    const problem = `the handler failed for ${this.placeOf(entries)}`;
+    if (entries.length > 1) {
+      this.#retries.noteFailedBatch(entries.map((entry) => entry.commit), calledAt, performance.now());
+      this.policy.warn(`${problem}, so its records come again one at a time: ${describeWithCauses(outcome.error)}`);
+      return undefined;
+    }
+    const failure = this.#retries.noteAttempt(commit, outcome, calledAt, performance.now());
+    const next = failure.isDead ? "it becomes a dead letter" : `it is retried in ${timeUntil(failure.pausedUntil)} ms`;
+    this.policy.warn(`${problem} in attempt ${failure.attempts}, so ${next}: ${failure.reason}`);
+    return failure;
+  }
+
   /** Call the handler. Resolves to undefined if it returns in time, and otherwise to its `error`, and whether it `isHang`. */
-  #callWithTimeout(entries) {
+  #callWithTimeout(entries, output) {
     const { handlerTimeoutMs } = this.options;
     const controller = new AbortController();
     for (const { record } of entries) record.signal = controller.signal;
@@ -151,55 +170,54 @@ export class RetryingTurn extends Turn {
       const abandon = () => {
         const error = new DOMException(`the handler did not return within ${handlerTimeoutMs} ms`, "TimeoutError");
         this.#retries.abandonedCalls += 1;
+        output.abandon();
         resolve({ error, isHang: true });
         controller.abort(error);
       };
       const timer = setTimeout(abandon, handlerTimeoutMs);
       const end = (outcome) => {
+        output.close();
         clearTimeout(timer);
         if (controller.signal.aborted) this.#retries.abandonedCalls -= 1;
         resolve(outcome);
       };
-      this.#callAndFlush(entries).then(() => end(undefined), (error) => end({ error, isHang: false }));
+      const call = async () => this.callHandler(entries, output);
+      call().then(() => end(undefined), (error) => end({ error, isHang: false }));
     });
-  }
-
-  /** The call includes its output, because a later record of the partition must not be handled before a retry. */
-  async #callAndFlush(entries) {
-    const output = new Output();
-    try {
-      await this.callHandler(entries, output);
-    } finally {
-      output.close();
-    }
-    if (!output.isFlushed) await output.flush();
   }
 
   /** Copy and commit a dead record in one transaction, and return whether that has happened. If not, pause its partition. */
   async #writeDeadLetter(entries) {
+    if (await this.hasLostOutput()) return false;
     const [{ commit }] = entries;
-    const failure = this.#retries.failureOf(commit);
-    const { attempts, reason } = failure;
+    const { attempts, reason } = this.#retries.failureOf(commit);
     const call = { timeoutMs: CLEANUP_MS, signal: this.stopSignal };
     const body = { operations: [{ commit: { ...commit, dead_letter: { attempts, reason } } }] };
     try {
       await this.commit(call);
       await this.#configure(commit.topic, call);
       await this.policy.sendNow("POST", "/broker/transaction", { ...call, body });
-      return true;
     } catch (error) {
       // The node refuses a record that is committed, so a retry needs no idempotency key.
-      if (error.code === "condition_failed" && error.details.current >= commit.offset) return true;
-      noteDeletedTopic(error, body.operations);
-      if (isRejection(error, this.assignment)) throw error;
-      if (error.code === "aborted") return false;
-
-      this.policy.warn(`${this.placeOf(entries)} may not have become a dead letter, so it is read again: ${error.message}`);
-      this.#retries.configuredTopics.delete(commit.topic);
-      failure.pausedUntil = performance.now() + DEAD_LETTER_RETRY_MS;
-      this.dropPartition(entries[0].partitionName);
-      return false;
+      const isCommitted = error.code === "condition_failed" && error.details.current >= commit.offset;
+      if (!isCommitted) {
+        noteDeletedTopic(error, body.operations);
+        this.#postponeDeadLetter(entries, error);
+        return false;
+      }
     }
+    this.finish(entries);
+    return true;
+  }
+
+  #postponeDeadLetter(entries, error) {
+    if (isRejection(error, this.assignment)) throw error;
+    if (error.code === "aborted") return;
+    const [{ commit, partitionName }] = entries;
+    this.policy.warn(`${this.placeOf(entries)} may not have become a dead letter, so it is read again: ${error.message}`);
+    this.#retries.configuredTopics.delete(commit.topic);
+    this.#retries.failureOf(commit).pausedUntil = performance.now() + DEAD_LETTER_RETRY_MS;
+    this.dropPartition(partitionName);
   }
 
   /** Set the dead-letter topic before any record fails, so that a wrong name or token is noticed at once. */

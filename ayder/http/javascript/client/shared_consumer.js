@@ -3,6 +3,7 @@
 import { partitionName } from "./consumer.js";
 import { MEMBER_RETRY_MS, Member, NO_ASSIGNMENT } from "./member.js";
 import { segment } from "./names.js";
+import { Output } from "./output.js";
 import { checkedPage } from "./records.js";
 import { isRejection } from "./rejections.js";
 import { RetryingTurn } from "./retrying_turn.js";
@@ -98,7 +99,14 @@ export class SharedConsumer {
     const gained = partitionsWithout(partitions, this.#reported);
     const lost = partitionsWithout(this.#reported, partitions);
     this.#reported = partitions;
-    if (gained.length > 0 || lost.length > 0) await onRebalance(gained, lost);
+    if (gained.length === 0 && lost.length === 0) return;
+    const output = new Output();
+    try {
+      await output.track(() => onRebalance(gained, lost));
+    } finally {
+      output.close();
+    }
+    await output.flush();
   }
 
   #warnOfWait({ reason = "", message = "" } = {}) {
