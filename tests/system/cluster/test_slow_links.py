@@ -13,7 +13,7 @@ from concurrent.futures import ThreadPoolExecutor
 import pytest
 
 from ayder.client import Client
-from ayder.client.producer import BATCH_BYTES
+from ayder.client.operations.send_buffer import BATCH_BYTES
 from tests.support.server import Server
 from tests.support.slow_links import LinkProxy, Shape
 from tests.support.waiting import wait_for

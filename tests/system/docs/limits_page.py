@@ -18,7 +18,7 @@ from ayder.broker.reading import bounded_search, key_index, record_filter
 from ayder.broker.state import erasure, in_flight
 from ayder.broker.writing import idempotency
 from ayder.broker.writing.entry_size import EntryLimits
-from ayder.client import producer
+from ayder.client.operations import send_buffer
 from ayder.client.sql import value_types
 from ayder.client.transport import async_transport
 from ayder.config import webhook_settings
@@ -312,8 +312,8 @@ TABLES = {
         count("Topics, and also pairs of group and topic, with their own [metrics](metrics.md)", MAX_LABELS),
     ],
     "Python client": [
-        count("Records that a producer buffers before `send` blocks", producer.WAITING_RECORDS),
-        Row("Size of those records", size(producer.WAITING_BYTES)),
+        count("Records that a producer buffers before `send` blocks", send_buffer.WAITING_RECORDS),
+        Row("Size of those records", size(send_buffer.WAITING_BYTES)),
         count("Concurrent requests of an `AsyncClient` per event loop, except long polls", async_transport.MAX_ACTIVE_REQUESTS),
         count("Further ones that are reserved for renewals, acknowledgements and commits", async_transport.MAX_URGENT_REQUESTS),
         count("Further ones that are reserved for renewals alone", async_transport.MAX_RENEWALS),
