@@ -85,20 +85,21 @@ class SendBuffer:
         """Queue a record. If there is no loop, wait until it is stored."""
         if not self._has_space():
             yield from self._wait_until(self._has_space)
-        self.senders.attribute(entry)
+        senders = self.senders
+        senders.attribute(entry)
         waiters = entry.waiters
-        if (error := self.senders.stop_of(entry)) is not None:
+        if senders.has_failed and (error := senders.stop_of(entry)) is not None:
             yield from self._raise_stop(entry, error)
         size = len(entry.line)
         self._bytes += size
         self.entries.append(entry)
-        if not self._ensure_loop():
+        if not (self.loops or self._ensure_loop()):
             yield from self._store_now(entry, waiters[0])
             return
         if self._is_loop_idle or (self._linger and self._fills_a_batch()):
             self._is_loop_idle = False
             self.wakeup.set()
-        if self.senders.holds_commits:
+        if senders.holds_commits:
             backend = self._session.backend
             place = self, backend.thread_id()
             if backend.is_async:
@@ -326,9 +327,11 @@ class SendBuffer:
         lines: list[bytes] = []
         size = 0
         limit = (self._suspects + 1) // 2 or BATCH_RECORDS
+        limit_bytes = self._sizer.limit_bytes
         for entry in self.entries.copy():
             size += len(entry.line) + 1
-            if lines and (len(lines) == limit or size > self._sizer.limit_bytes or self.senders.stop_of(entry) is not None):
+            is_stopped = self.senders.has_failed and self.senders.stop_of(entry) is not None
+            if lines and (is_stopped or len(lines) == limit or size > limit_bytes):
                 break
             lines.append(entry.line)
         return batch_call(self._path, b"\n".join(lines), self._session.new_key(), lambda _reply: None), len(lines)

@@ -81,6 +81,8 @@ class Senders:
     def __init__(self, creator: Sends | None, *, holds_commits: bool) -> None:
         self.holds_commits = holds_commits
         self.state = State.PRIVATE
+        self.has_failed = False
+        """Whether any record has been dropped. Until then, ``stop_of`` need not be asked."""
         self.in_blocks: list[Sends] = []
         """The senders that have opened a block, or wait in ``send``. Either raises their errors when it ends."""
         self.last_error: Exception | None = None
@@ -94,7 +96,8 @@ class Senders:
         if calls := current_calls():
             self.state = State.SHARED
             self._only_sender = None
-            calls[0].has_sent = True
+            for call in calls:
+                call.has_sent = True
             if self.holds_commits:
                 entry.waiters = calls
                 entry.answerer = calls[0]
@@ -114,6 +117,8 @@ class Senders:
             entry.is_ordered = False
             if self.holds_commits:
                 entry.waiters = sender, program, *running_calls.copy()
+                for call in entry.waiters[2:]:
+                    call.has_sent = True
         elif self.state is State.SHARED and not self.holds_commits:
             entry.is_ordered = False
 
@@ -126,6 +131,7 @@ class Senders:
 
     def fail(self, entries: Sequence[Entry], error: Exception) -> None:
         """Drop the records of a new failure."""
+        self.has_failed = True
         if self.state is State.PRIVATE:
             self.last_error = error
             self.state = State.STOPPED
