@@ -26,9 +26,8 @@ from __future__ import annotations
 
 import enum
 import math
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass
-from time import monotonic
 from weakref import WeakKeyDictionary
 
 from ayder.client.records import Message
@@ -78,7 +77,8 @@ class Entry:
 class Senders:
     """The senders of one producer in one process. ``creator`` is ``None`` if a call has created the producer."""
 
-    def __init__(self, creator: Sends | None, *, holds_commits: bool) -> None:
+    def __init__(self, creator: Sends | None, now: Callable[[], float], *, holds_commits: bool) -> None:
+        self.now = now
         self.holds_commits = holds_commits
         self.state = State.PRIVATE
         self.has_failed = False
@@ -151,7 +151,7 @@ class Senders:
         holder = _holder_of(waiters)
         may_answer_later = holder is program and entry.answerer is not None and self.holds_commits
         key = self, entry.answerer
-        loss = sender.losses.setdefault(key, Loss(error, self, sender, monotonic() + ANSWER_S if may_answer_later else -math.inf))
+        loss = sender.losses.setdefault(key, Loss(error, self, sender, self.now() + ANSWER_S if may_answer_later else -math.inf))
         if entry.is_ordered:
             sender.stops.setdefault(self, loss)
         if holder is program and sender not in self.in_blocks:
