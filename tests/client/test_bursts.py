@@ -1,6 +1,8 @@
 """Renewals, acknowledgements and long polls of the async client do not wait behind a burst of other requests."""
 
 import math
+import threading
+import time
 import uuid
 
 import anyio
@@ -8,10 +10,13 @@ import pytest
 
 from ayder.client import AsyncClient
 from ayder.client.locks import _Hold
+from ayder.client.queues import worker_job
 from ayder.client.requests.plans import NoFreeConnection
+from ayder.client.requests.renewal import Renewal
 from ayder.client.requests.retry_policy import Call, json_of
 from ayder.client.transport import async_transport
 from ayder.client.transport.async_transport import AsyncTransport
+from ayder.client.workers.job_state import Lease
 from ayder.client.workers.lease_requests import send_receipts
 from tests.client.fake_cluster import FakeCluster, answer
 from tests.support.waiting import LONG_LEASE_S
@@ -36,7 +41,7 @@ def test_a_worker_goes_on_while_a_burst_holds_every_ordinary_connection(ayder, a
             await record.commit()
             async for job in client.queue(name, "workers").jobs(follow=False):
                 async with job:
-                    await client.backend.run(job.renew())
+                    await client.backend.run(worker_job(job).new_keeper().renew())
                     if job.text == "in a transaction":
                         async with client.transaction() as changes:
                             changes.ack(job)
@@ -58,7 +63,8 @@ def renew_a_lock(client):
 
 
 def extend_a_lease(client):
-    return client.backend.run(send_receipts(client._session.policy, "/q", None, "extend", ["r"], {"lease_ms": 30_000}, 20))
+    lease = Lease("r", "w", Renewal(time.monotonic, 30), threading.Lock())
+    return client.backend.run(send_receipts(client._session.policy, "/q", "extend", [lease], {"lease_ms": 30_000}, 20))
 
 
 @pytest.mark.parametrize(

@@ -6,6 +6,7 @@ import anyio
 import pytest
 
 from ayder.client import AsyncClient, Client, Conflict, Refused
+from ayder.client.queues import worker_job
 from ayder.client.testing import Node
 
 
@@ -115,10 +116,7 @@ def test_the_lease_of_a_job_is_not_renewed_after_a_transaction_acknowledged_it(a
     with next(ayder.queue("settled", "g").jobs()) as job:
         with ayder.transaction() as changes:
             changes.ack(job)
-        renewal = job.work()
-        next(renewal)  # the wait until the next renewal is due
-        with pytest.raises(StopIteration):
-            next(renewal)
+        assert list(worker_job(job).new_keeper().renew()) == []
     assert not job.lost
 
 

@@ -7,11 +7,11 @@ or ``dead_letter`` takes effect on the job at once, so that it survives a crash.
 from __future__ import annotations
 
 from enum import Enum, auto
-from typing import Any, NamedTuple
+from typing import NamedTuple
 
-from ayder.client.queues import Job
 from ayder.client.tasks import results
 from ayder.client.tasks.definitions import Definition
+from ayder.client.worker_job import WorkerJob
 from ayder.client.workers.attempts import reject_unfinished
 
 
@@ -45,7 +45,7 @@ class UnstorableResult(TypeError):
     """A task's value cannot be encoded."""
 
 
-def outcome_of_value(job: Job[Any], definition: Definition, value: object, *, is_kept: bool) -> Outcome:
+def outcome_of_value(job: WorkerJob, definition: Definition, value: object, *, is_kept: bool) -> Outcome:
     """Return the outcome of a task that has returned, or else dead-letter its job and raise ``UnstorableResult``."""
     if type(value) is Outcome:  # from an adapter, such as Django's backend
         return value

@@ -6,6 +6,7 @@ import json
 import logging
 
 from ayder.client.errors import OutcomeUnknown, Unavailable
+from ayder.client.queues import worker_job
 from ayder.client.tasks.calls import running_job
 from ayder.client.tasks.definitions import Definition
 from ayder.client.tasks.eager import EagerJob
@@ -18,10 +19,11 @@ logger = logging.getLogger("ayder.client")
 
 
 def store_progress(store: Store, value: object) -> None:
-    job = running_job.get(None)
+    running = running_job.get(None)
     encoded = plain_json(value)
-    if job is None:  # the task was called directly
+    if running is None:  # the task was called directly
         return
+    job = worker_job(running)
     if isinstance(job, EagerJob):
         job.handle.last_progress = json.loads(encoded)
         return

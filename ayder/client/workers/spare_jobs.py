@@ -12,6 +12,7 @@ The slot does that when its batch is empty. It does it earlier, and releases the
 * The worker is stopping.
 
 A slot receives again only after the node has responded to that release, so that the released jobs keep their order.
+Until then it repeats the request, and starts none of them (``job_batch.py``).
 """
 
 from __future__ import annotations
@@ -26,7 +27,7 @@ WORK_S = 0.02
 HOLD_S = 0.1
 MAX_SPARE = 768
 MIN_LEASE_S = 5.0
-"""Workers with shorter leases take no spare jobs, because a release could delay the renewal of a running job for too long."""
+"""Workers with shorter leases take no spare jobs, because a release could delay the cancellation of a job that is lost."""
 MIN_ATTEMPTS = 3
 """A job that has lost one attempt to a kill can then still fail once."""
 LEASES_BEFORE_EXPIRY = 2

@@ -19,6 +19,7 @@ import pytest
 
 from ayder.client import Client
 from ayder.client.backends.slot_threads import SlotThreads, ThreadEvent
+from ayder.client.queues import worker_job
 from ayder.client.requests.plans import Pause, Wait
 from ayder.client.workers.attempts import Attempt
 from tests.client.job_queues import dead, queue_of
@@ -158,8 +159,8 @@ def test_a_loop_is_woken_by_an_event_that_was_set_just_before_its_handler_starte
 
 
 def wait_for_renewal(job):
-    before = job.renewal.renewed_at
-    wait_for(lambda: job.renewal.renewed_at > before, "the lease was not renewed")
+    before = worker_job(job).lease.renewal.renewed_at
+    wait_for(lambda: worker_job(job).lease.renewal.renewed_at > before, "the lease was not renewed")
 
 
 @pytest.mark.slow
@@ -188,8 +189,8 @@ def test_leases_are_renewed_while_every_slot_computes(ayder, monkeypatch):
     def handler(job):
         threads.add(threading.current_thread())
         barrier.wait()
-        before, deadline = job.renewal.renewed_at, time.monotonic() + 60
-        while job.renewal.renewed_at == before:
+        before, deadline = worker_job(job).lease.renewal.renewed_at, time.monotonic() + 60
+        while worker_job(job).lease.renewal.renewed_at == before:
             assert time.monotonic() < deadline
 
     queue.run(handler, concurrency=3, lease=LONG_LEASE_S, follow=False)

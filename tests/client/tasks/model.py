@@ -17,8 +17,9 @@ from contextlib import suppress
 from dataclasses import dataclass
 from itertools import count
 
-from ayder.client import Conflict
+from ayder.client import Conflict, Job
 from ayder.client.requests.following import Following
+from ayder.client.requests.plans import StopSignal
 from ayder.client.requests.retry_policy import RetryPolicy
 from ayder.client.tasks import TaskFailed, Tasks, current_job
 from ayder.client.tasks.execution import Executor
@@ -125,11 +126,10 @@ class World:
         options = job_options(self.tasks.store, self.queue, LEASE_S, Following(session.policy, None, follow=False))
         source = JobSource(session, options, None)
         source.finalizer.detach()  # a killed worker releases nothing
-        for job in session.backend.run(source.next_page()) or ():
-            job.mark_started()
+        for job in session.backend.run(source.next_page_until(StopSignal())) or ():
             error = None
             try:
-                job.task_outcome = Executor(self.tasks.store, tracebacks=False).run(job)
+                job.task_outcome = Executor(self.tasks.store, tracebacks=False).run(Job(job))
             except (OSError, KeyError) as raised:
                 error = raised
             session.backend.run(job.end(error))

@@ -255,7 +255,6 @@ class LongOrderWorld(OrderWorld):
             if job.definition.is_workflow:
                 self.process(store, job)
             else:
-                job.mark_started()
                 job.release()
                 self.queue._session.backend.run(job.end(None))
 

@@ -8,8 +8,10 @@ import pytest
 
 from ayder.broker.writing.disk_admission import DiskAdmission
 from ayder.client import Client, Forbidden, NotFound, Unavailable
+from ayder.client.requests.plans import Pause
 from ayder.client.tasks import Tasks, current_job
 from ayder.client.testing import running_node
+from tests.client.renewals import renew_every
 from tests.client.tasks.workers import dead_reasons, drain
 from tests.support.erasure import KEY, VALUE, holding
 from tests.support.waiting import wait_for
@@ -188,13 +190,22 @@ def test_erasing_in_an_application_that_is_not_deployed_is_an_error(tasks):
 
 
 def test_a_step_waits_for_space_and_renews_its_lease(tasks, note, requests, calls, monkeypatch):
-    monkeypatch.setattr("ayder.client.tasks.reporting.SPACE_RETRY_S", 0)
+    def renewals():
+        return sum(b"/extend" in request for request in requests.sent)
+
+    def pause_until_renewed(_seconds):
+        before = renewals()
+        wait_for(lambda: renewals() > before, "the lease was not renewed")
+        return Pause(0)
+
+    renew_every(monkeypatch, 0.01)
+    monkeypatch.setattr("ayder.client.tasks.reporting.Pause", pause_until_renewed)
     result = tasks.workflow(lambda: note.enqueue(1).get()).enqueue()
     requests.fail(b'"ack"', FULL, times=3)
     drain(tasks)
     assert result.get(0) == 1
     assert calls == [1]
-    assert sum(b"/extend" in request for request in requests.sent) >= 3
+    assert renewals() >= 3
 
 
 @pytest.mark.slow

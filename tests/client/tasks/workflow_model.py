@@ -2,8 +2,9 @@
 
 from contextlib import suppress
 
-from ayder.client import AyderError, Client
+from ayder.client import AyderError, Client, Job
 from ayder.client.requests.following import Following
+from ayder.client.requests.plans import StopSignal
 from ayder.client.requests.retry_policy import RetryPolicy
 from ayder.client.tasks import TaskFailed, WorkflowError
 from ayder.client.tasks.execution import Executor
@@ -32,17 +33,16 @@ class WorkflowWorld(World):
         while len(jobs) < limit:
             source = JobSource(session, options, None)
             source.finalizer.detach()
-            page = list(session.backend.run(source.next_page()) or ())
+            page = list(session.backend.run(source.next_page_until(StopSignal())) or ())
             if not page:
                 break
             jobs += page
         return jobs
 
     def process(self, store, job):
-        job.mark_started()
         error = None
         try:
-            job.task_outcome = Executor(store, tracebacks=False).run(job)
+            job.task_outcome = Executor(store, tracebacks=False).run(Job(job))
         except (KeyError, TaskFailed, WorkflowError) as raised:
             error = raised
         self.queue._session.backend.run(job.end(error))

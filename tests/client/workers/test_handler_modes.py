@@ -115,7 +115,7 @@ class Outage:
             return result
 
         renew_every(monkeypatch, 0.01)
-        monkeypatch.setattr("ayder.client.queues._RENEWAL_PAUSE_S", 0.005)
+        monkeypatch.setattr("ayder.client.workers.lease_keeper.RETRY_PAUSE_S", 0.005)
         monkeypatch.setattr(RetryPolicy, "execute", execute)
         monkeypatch.setattr(Renewal, "has_expired", property(lambda _renewal: self.has_expired))
 

@@ -99,7 +99,7 @@ def test_a_timeout_kills_the_child_before_the_attempt_fails(ayder, handler, monk
         return original(pool, job, error)
 
     def check_timeout(pool, attempt, original=Pool.check_timeout):
-        is_hanging = attempt.job.text == "hang" and len(pids(handler)) == 2  # the child, and a subprocess in another group
+        is_hanging = attempt.job.value == b"hang" and len(pids(handler)) == 2  # the child, and a subprocess in another group
         if is_hanging:
             attempt.deadline -= 600
         original(pool, attempt)

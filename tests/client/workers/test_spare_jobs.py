@@ -9,10 +9,9 @@ from functools import partial
 import anyio
 import pytest
 
-from ayder.client import AsyncClient, Client
+from ayder.client import AsyncClient, Client, OutcomeUnknown
 from ayder.client.backends.blocking_backend import BlockingBackend
-from ayder.client.requests.plans import Broken
-from ayder.client.transport.blocking_transport import BlockingTransport
+from ayder.client.requests.retry_policy import RetryPolicy
 from ayder.client.workers.spare_jobs import MAX_SPARE, Lookahead
 from tests.client import output_handlers
 from tests.client.job_queues import Traffic, queue_of
@@ -140,28 +139,30 @@ def test_a_job_that_does_not_succeed_releases_the_spare_jobs_at_once(ayder_node,
 
 @pytest.mark.slow
 @pytest.mark.parametrize("arrives", ["never", "late"])
-def test_an_unanswered_release_costs_no_attempt_and_repeats_only_a_job_that_has_started(ayder, queue, monkeypatch, arrives):
+def test_an_unanswered_release_is_retried_and_starts_none_of_its_jobs(ayder, queue, monkeypatch, arrives):
+    """The first release gets no response until its time limit. It may arrive later, before another request."""
     delayed = []
     handled = []
 
-    def exchange(transport, request, send=BlockingTransport.exchange):
-        if "/release" in request.url and handled[-1] == (MIDDLE, 1):
-            delayed.append(request)
-            raise Broken("no response")
-        return send(transport, request)
+    def execute(policy, call, original=RetryPolicy.execute):
+        if call.path.endswith("/release") and not delayed:
+            delayed.append(json.loads(call.body))
+            call.on_unknown()
+            raise OutcomeUnknown("no response")
+        if arrives == "late" and len(delayed) == 1 and not call.path.endswith("/nack"):
+            delayed.append(None)
+            ayder.api("POST", f"{queue.path}/release?spare=1", delayed[0])
+        return (yield from original(policy, call))
 
     def handler(job):
         handled.append((job.record.offset, job.attempt))
         if job.record.offset == MIDDLE:
             job.retry(3600)  # which makes the worker release its spare jobs
-        elif delayed and arrives == "late":
-            ayder.api("POST", f"{queue.path}/release?spare=1", json.loads(delayed[0].body))
-            delayed.clear()
 
-    monkeypatch.setattr(BlockingTransport, "exchange", exchange)
+    monkeypatch.setattr(RetryPolicy, "execute", execute)
     queue.run(handler, follow=False, lease=LEASE_S)
-    repeated = [(MIDDLE + 1, 1)] if arrives == "late" else []
-    assert sorted(handled) == sorted(untouched_from(0) + repeated)
+    assert delayed[0]["receipts"]
+    assert handled == untouched_from(0)
     assert [job.offset for job in queue.list_jobs()] == [MIDDLE]
 
 

@@ -13,16 +13,18 @@ from tests.support.waiting import wait_for
 
 pytestmark = pytest.mark.slow
 
+WORKER_THREADS = ("ayder handler", "ayder worker", "ayder client timer", "ayder leases", "ayder waiting jobs")
+
 
 @pytest.fixture(autouse=True, params=[1, 2])
 def handler_threads(request, monkeypatch):
-    """Leave the worker its timer, one renewal thread and this many others."""
+    """Leave the worker its timer, its two background threads, one helper thread and this many others."""
     started, lock = [], threading.Lock()
 
     def start(thread, original=threading.Thread.start):
         with lock:
-            if thread.name in ("ayder handler", "ayder worker", "ayder client timer"):
-                if sum(other.is_alive() for other in started) >= request.param + 2:
+            if thread.name in WORKER_THREADS:
+                if sum(other.is_alive() for other in started) >= request.param + 4:
                     raise RuntimeError("can't start new thread")
                 started.append(thread)
             original(thread)

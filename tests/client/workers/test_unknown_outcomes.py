@@ -10,7 +10,7 @@ import pytest
 
 from ayder.client import Conflict, OutcomeUnknown
 from ayder.client.client import new_session
-from ayder.client.queues import Queue
+from ayder.client.queues import Queue, worker_job
 from ayder.client.requests.plans import Broken
 from ayder.client.transactions import Transaction
 from tests.client.fake_cluster import BUSY, DOWN, LOST, FakeCluster, answer, parameters
@@ -95,7 +95,7 @@ def test_a_transaction_with_an_unknown_outcome_may_have_finished_its_job():
 def test_a_silent_renewal_is_retried_and_explains_no_rejection():
     node = QueueNode(extend=[SILENT, answer(200)], ack=[rejected("finished")])
     with next(node.jobs) as job:
-        node.run(job.renew())
+        node.run(worker_job(job).new_keeper().renew())
     assert job.lost
 
 

@@ -3,7 +3,6 @@
 Each line of the ledger is an event and the numbers of its jobs:
 
 * ``spare``: they were in a response with spare jobs, and ``lost`` if the worker then dropped that response.
-* ``releasing``: a request to release them was sent, and ``released`` once a node has said what became of it.
 * ``started``: a handler began. Its second number is the attempt.
 * ``acked``: a node has confirmed their acknowledgement.
 """
@@ -42,15 +41,8 @@ def offsets_of(receipts):
     return [int(receipt[:16], 16) for receipt in receipts]
 
 
-def note_release(event, exchange):
-    if urlsplit(exchange.url).path.endswith("/release"):
-        note(event, *offsets_of(json.loads(exchange.body)["receipts"]))
-
-
 def inspect(exchange, reply):
     """Note what a response says, and raise ``Broken`` to lose it."""
-    if reply.status in (200, 409):
-        note_release("released", exchange)
     url = urlsplit(exchange.url)
     action = url.path.rpartition("/")[2]
     if reply.status != 200 or action not in ("receive", "ack", "release", "transaction"):
@@ -72,12 +64,10 @@ def inspect(exchange, reply):
 
 def lose_responses():
     def exchange(transport, request, send=BlockingTransport.exchange):
-        note_release("releasing", request)
         inspect(request, reply := send(transport, request))
         return reply
 
     async def async_exchange(transport, request, send=AsyncTransport.exchange):
-        note_release("releasing", request)
         inspect(request, reply := await send(transport, request))
         return reply
 

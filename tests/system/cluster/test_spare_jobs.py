@@ -63,9 +63,7 @@ class Workers:
             self._process = self._start()
 
     def check(self, count):
-        started = set()
         attempts = {}
-        unanswered_releases = set()
         acked = set()
         in_spare_batches = {"spare": set(), "lost": set()}
         for event, numbers in self.events():
@@ -73,23 +71,15 @@ class Workers:
                 number, attempt = numbers
                 assert number not in acked, "a job ran after its acknowledgement"
                 assert attempt > attempts.get(number, 0), "a job ran twice in one attempt"
-                started.add(number)
-                if number in unanswered_releases:
-                    unanswered_releases.remove(number)  # the release may yet arrive, and then this attempt does not count
-                else:
-                    attempts[number] = attempt
-            elif event == "releasing":
-                unanswered_releases.update(numbers)
-            elif event == "released":
-                unanswered_releases.difference_update(numbers)
+                attempts[number] = attempt
             elif event == "acked":
-                assert started >= set(numbers), "a job was acknowledged before it ran"
+                assert attempts.keys() >= set(numbers), "a job was acknowledged before it ran"
                 acked.update(numbers)
             else:
                 assert attempts.keys().isdisjoint(numbers), "a job that had run was spare"
                 assert in_spare_batches["lost"].isdisjoint(numbers), "a job that had lost an attempt was spare"
                 in_spare_batches[event].update(numbers)
-        assert started == set(range(count))
+        assert attempts.keys() == set(range(count))
         assert {record.json() for record in self.output.read()} == set(range(0, count, 3))
         assert not list(self.queue.list_jobs("dead"))
         assert in_spare_batches["spare"]

@@ -2,6 +2,7 @@
 
 import pytest
 
+from ayder.client.queues import worker_job
 from tests.support.soak import in_soak
 from tests.support.waiting import LONG_LEASE_S
 from tests.system.lost_responses.cell import VALUES
@@ -114,7 +115,7 @@ def test_a_loop_that_collects_jobs_skips_none(cell):
     """After a loss, the loop gets no more of the partition while it has open jobs, so their short leases end the wait."""
     cell.fill("partition")
     for job in queue_of(cell).jobs(lease=2):
-        job.mark_started()
+        worker_job(job).mark_entered()
         if job.text in cell.started:
             break
         cell.started.append(job.text)

@@ -8,6 +8,7 @@ import pytest
 import trio
 
 from ayder.client import Conflict, Invalid, Message, NotFound, Refused
+from ayder.client.queues import worker_job
 from tests.system.aging.application import HALF_HOUR_MS, HOUR_MS, Feature
 from tests.system.aging.features import job_model as model
 from tests.system.aging.features.job_model import Entry
@@ -267,7 +268,7 @@ class Jobs(Feature):
                 entry = self.topic.at(job.record.partition, job.record.offset)
                 (outcome,) = self.random.choices(list(outcomes), list(outcomes.values()))
                 self.note("   ", outcome, entry, "attempt", job.attempt)
-                job.mark_started()  # or a failed assertion would also cause a warning in the next test
+                worker_job(job).mark_entered()  # or a failed assertion would also cause a warning in the next test
                 assert entry not in erased and job.record.value, f"{queue.group} received the erased {entry}"
                 assert job.json() == entry.value
                 queue.deliver(entry, job.attempt, self.now)
