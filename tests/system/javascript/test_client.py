@@ -25,6 +25,16 @@ def test_scenario(url, name):
     assert run_scenario(url, "scenarios.mjs", name) == "passed\n"
 
 
+@each_scenario_of("read_scenarios.mjs")
+def test_reading(url, name):
+    assert run_scenario(url, "read_scenarios.mjs", name) == "passed\n"
+
+
+@each_scenario_of("read_scenarios.mjs")
+def test_reading_from_the_previous_release(previous_url, name):
+    assert run_scenario(previous_url, "read_scenarios.mjs", name) == "passed\n"
+
+
 @each_scenario_of("sharing_scenarios.mjs")
 def test_sharing(url, name):
     assert run_scenario(url, "sharing_scenarios.mjs", name) == "passed\n"

@@ -21,6 +21,8 @@ await client.consume("t", "g", (record) => record.signal?.aborted, { share: true
 for await (const record of client.read("t", { key: "k", ownPartition: true, since: new Date(), endOffset: offset })) {
   console.log(record.isTombstone);
 }
+const replies = await client.read(["a.*", "b"], { start: "latest", follow: true, skipErased: true, signal });
+for await (const record of replies) console.log(record.topic);
 await connect({ maxInFlight: 8 }).work("t", "g", (job) => job.receipt.length, { timeoutMs: 1 });
 const producer = client.producer("t", { holdsCommits: false });
 await client.work("t", "g", (job) => producer.send(job.value, { key: job.key }), { prefetch: false });

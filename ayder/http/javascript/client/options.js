@@ -13,6 +13,10 @@ export function requireInteger(name, value, least, most) {
   if (!isValid) throw new RangeError(`${name} must be an integer from ${least} to ${most}`);
 }
 
+export function requireBoolean(name, value) {
+  if (typeof value !== "boolean") throw new TypeError(`${name} must be true or false`);
+}
+
 export function requireGroupAndHandler(group, handle) {
   if (!group || typeof group !== "string" || typeof handle !== "function") throw new TypeError("give a group and a function");
 }

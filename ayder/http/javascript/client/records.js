@@ -7,6 +7,9 @@ import { Content, isBinary, plainHeaders, stringify, toBytes } from "./values.js
 
 /** @import * as api from "../ayder.d.ts" */
 
+export const PAGE_RECORDS = 2000;
+export const MAX_PAGE_SIZE = 10_000;
+
 /** @implements {api.StoredRecord} */
 export class StoredRecord extends Content {
   constructor(topic, message) {
