@@ -663,6 +663,28 @@ export async function aJobThatItsTransactionAcknowledgedIsNotLost() {
   assert.equal((await client.kv(topic).get("k")).text(), "a");
 }
 
+export async function aWorkerAcknowledgesAJobUnlessItsTransactionIsKnownToHaveDoneSo() {
+  await fill(["applied", "refused", "unknown and applied", "unknown and not applied"]);
+  const acknowledged = [];
+  let current;
+  const lossy = await throughProxy(async (url, pass, { body }) => {
+    if (!url.includes("/transaction")) return /"(ack|receipts)"/.test(body) ? acknowledged.push(current) && pass() : pass();
+    const reply = current !== "unknown and not applied" && (await pass());
+    return !current.startsWith("unknown") && reply;
+  });
+  async function handle(job) {
+    current = job.text();
+    if (job.offset === 3n) stop.abort();
+    const body = { operations: [{ ack: { topic, group: "g", receipts: [job.receipt] } }] };
+    // The second transaction reuses the key of the first.
+    if (job.offset < 2n) body.idempotency_key = topic;
+    await lossy.request("POST", "/broker/transaction", { body }).catch(() => {});
+  }
+  await work(handle, { prefetch: false }, lossy);
+  assert.deepEqual(acknowledged, ["refused", "unknown and applied", "unknown and not applied"]);
+  assert.deepEqual([await jobs(), warnings], [[], []]);
+}
+
 export async function aHandlerThatTimesOutFailsItsAttempt() {
   const handlers = {
     returns: (job) => once(job.signal, "abort"),

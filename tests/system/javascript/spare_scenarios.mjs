@@ -83,6 +83,46 @@ export async function aSlowJobFreesTheOthers() {
   assert.deepEqual(warnings, []);
 }
 
+export async function aReleaseThatTimesOutIsRetriedAndRepeatsNoJobIfItArrivesLate() {
+  const { fireTimer } = manualHolds();
+  await fill(range(400));
+  let sendLate;
+  const delaying = await throughProxy((url, pass) => {
+    if (!url.includes("/release") || sendLate) return pass();
+    sendLate = pass;
+    return { status: 504, headers: { "retry-after": "60" }, body: '{"error":"result_lost"}' };
+  });
+  const done = [];
+  let lateStatus;
+  async function handle(job) {
+    done.push([job.json(), job.attempt]);
+    if (job.json() === WARM) fireTimer();
+    if (job.json() === WARM + 1) lateStatus = (await sendLate()).status;
+    if (job.json() === 399) stop.abort();
+  }
+  await work(handle, {}, delaying);
+  assert.deepEqual([done, lateStatus, await inFlight()], [firstAttempts(0, 400), 409, 0]);
+}
+
+export async function spareJobsAreRenewedAndOneThatHasLostItsLeaseDoesNotStart() {
+  manualHolds();
+  let extend;
+  globalThis.setInterval = (callback) => void (extend = callback);
+  await fill(range(400));
+  const finishing = await throughProxy(async (url, pass, { body }) => {
+    if (url.includes("/extend")) await api("POST", `${queue}/ack`, { receipts: JSON.parse(body).receipts.slice(-1) });
+    return pass();
+  });
+  const done = [];
+  async function handle(job) {
+    done.push(job.json());
+    if (job.json() === WARM) await extend();
+    if (job.json() === 399) stop.abort();
+  }
+  await work(handle, {}, finishing);
+  assert.deepEqual([done.length, await inFlight(), warnings], [399, 0, []]);
+}
+
 export async function oneSlotKeepsEachPartitionInOrderWhileItReleasesJobs() {
   const { fireTimer, passTime } = manualHolds();
   await create(topic, 3);
