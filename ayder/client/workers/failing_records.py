@@ -20,7 +20,7 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 
 from ayder.client.records import Record
-from ayder.client.workers.failures import HandlerTimeout, describe_within_limit, is_permanent
+from ayder.client.workers.failures import HandlerTimeout, describe_within_limit, is_caused_by_full_disk, is_permanent
 from ayder.client.workers.membership import TopicPartition
 from ayder.client.workers.retry_settings import RetrySettings
 
@@ -45,6 +45,8 @@ class FailingRecord:
     timestamp_ms: int
     """Tells it from the record at the same offset of a recreated topic."""
     attempts: int = 0
+    is_counted: bool = True
+    """Whether the latest attempt counts. If a full disk has made it fail, the next one has the same number."""
     hangs: int = 0
     reason: str = ""
 
@@ -135,7 +137,8 @@ class FailingRecords:
         partition = self._partition_of(record)
         partition.alone_until = max(record.offset, partition.alone_until)
         failing = partition.failing = partition.failing_as(record) or FailingRecord(record.offset, record.timestamp_ms)
-        failing.attempts += 1
+        failing.attempts += failing.is_counted
+        failing.is_counted = not is_caused_by_full_disk(error)
         failing.hangs += isinstance(error, HandlerTimeout)
         failing.reason = describe_within_limit(error)
 
@@ -155,7 +158,7 @@ class FailingRecords:
     def _is_last_attempt(self, failing: FailingRecord) -> bool:
         if self.settings.max_attempts == math.inf:
             return failing.hangs >= MAX_HANGS
-        return failing.attempts >= self.settings.max_attempts
+        return failing.is_counted and failing.attempts >= self.settings.max_attempts
 
     def note_dead_letter(self, record: Record) -> None:
         self._partition_of(record).forget_record()

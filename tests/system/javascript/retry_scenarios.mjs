@@ -1,7 +1,7 @@
 // Tests of the retries and dead letters of consumers that share. test_client.py runs each function in a process of its own.
 import assert from "node:assert/strict";
 import { once } from "node:events";
-import { PermanentError } from "ayder";
+import { AyderError, PermanentError } from "ayder";
 import { api, client, create, deferred, fill, range, stopClock, throughProxy } from "./scenario_helpers.mjs";
 import { topic, until, warnings, wasWarned } from "./scenario_helpers.mjs";
 import { NEVER_MS, Running, commitInTransaction, group, intercepting, members, quick } from "./sharing_helpers.mjs";
@@ -87,6 +87,17 @@ export async function manyPausedPartitionsFitInTheRequestLine() {
   await until(() => lengths.length > 0);
   await consumer.stop();
   assert.ok(lengths[0] > 3900 && lengths[0] <= 4096, `the request line has ${lengths[0]} bytes`);
+}
+
+export async function anAttemptThatAFullDiskHasFailedDoesNotCount() {
+  await create();
+  await fill(["X", "a"]);
+  const cause = new AyderError("storage_full", "no space", { details: { resource: "disk" } });
+  const { calls, handle } = failing({ X: [...range(3).map(() => new Error("lost", { cause })), ...errors(9)] });
+  const consumer = new Running({ handle, ...QUICKLY, maxAttempts: 2 });
+  await until(() => calls.includes("a"));
+  await consumer.stop();
+  assert.deepEqual([calls.join(""), await deadValues()], ["XXXXXa", ["X"]]);
 }
 
 export async function theReasonForAFailureIncludesTheErrorsThatItWraps() {

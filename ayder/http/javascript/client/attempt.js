@@ -14,7 +14,7 @@
  * a refused renewal changes nothing, because a node can accept a late acknowledgement.
  */
 
-import { AyderError, PermanentError, describe, withCauses } from "./errors.js";
+import { AyderError, PermanentError, describe, isCausedByFullDisk, withCauses } from "./errors.js";
 import { Output } from "./output.js";
 import { StoredRecord } from "./records.js";
 
@@ -164,15 +164,9 @@ export class Attempt {
   }
 }
 
-function isDiskFull(error) {
-  if (!(error instanceof AyderError) || error.code !== "storage_full") return false;
-  return error.details.resource === "disk";
-}
-
 /** Returns the value of `Ayder-Failure-Cause` for a handler's error. */
 function failureCause(error) {
-  const errors = withCauses(error);
-  if (errors.some(isDiskFull)) return "disk_full";
+  if (isCausedByFullDisk(error)) return "disk_full";
   // A write is retried until its timeout, which can interrupt the last attempt before the node has rejected it again.
-  return errors.some((each) => each instanceof AyderError && each.outcome === "unknown") ? "unavailable" : "other";
+  return withCauses(error).some((each) => each instanceof AyderError && each.outcome === "unknown") ? "unavailable" : "other";
 }

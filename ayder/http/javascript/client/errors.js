@@ -54,3 +54,8 @@ export function withCauses(error) {
   }
   return [...found];
 }
+
+/** Return whether a node's disk lacked space. The code `storage_full` alone could also mean another limit of the KV store. */
+export function isCausedByFullDisk(error) {
+  return withCauses(error).some((each) => each instanceof AyderError && each.details.resource === "disk");
+}

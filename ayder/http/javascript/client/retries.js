@@ -1,7 +1,7 @@
 /** The rules for a consumer's failing records. */
 
 import { partitionName } from "./consumer.js";
-import { PermanentError, describeWithCauses } from "./errors.js";
+import { PermanentError, describeWithCauses, isCausedByFullDisk } from "./errors.js";
 import { requireInteger } from "./options.js";
 import { MAX_TIMER_MS } from "./waiting.js";
 
@@ -30,6 +30,8 @@ export function retrySettings(topics, deadLetter, maxAttempts, backoffMs = DEFAU
 /** What a consumer knows about the record that has failed in a partition. */
 class Failure {
   attempts = 0;
+  /** Whether the latest attempt counts. If a full disk has made it fail, the next one has the same number. */
+  isCounted = true;
   hangs = 0;
   reason = "";
   /** Whether the record goes to the dead-letter topic when it is next read, instead of the handler. */
@@ -156,10 +158,12 @@ export class Retries {
     const failure = this.failureOf(commit) ?? new Failure(commit, lastOffset);
     this.#failures.set(name, failure);
 
-    failure.attempts += 1;
+    if (failure.isCounted) failure.attempts += 1;
+    failure.isCounted = !isCausedByFullDisk(error);
     if (isHang) failure.hangs += 1;
     failure.reason = describeWithCauses(error) || "Error";
-    const isExhausted = maxAttempts === Infinity ? failure.hangs >= MAX_HANGS : failure.attempts >= maxAttempts;
+    const isLastAttempt = failure.isCounted && failure.attempts >= maxAttempts;
+    const isExhausted = maxAttempts === Infinity ? failure.hangs >= MAX_HANGS : isLastAttempt;
     failure.isDead = deadLetter !== undefined && (isExhausted || error instanceof PermanentError);
     if (!failure.isDead) {
       const delayMs = backoffMs[failure.attempts - 1] ?? backoffMs.at(-1) ?? 0;
