@@ -99,7 +99,8 @@ class Keys(Resource[W]):
 
         Args:
             prefix: Report only keys that start with this prefix.
-            since: Start after this revision, the number that the store gives each change. Default: start now.
+            since: Start after this revision, the number that the store gives each change. Default: start now, which
+                is at this call or, with an ``AsyncClient``, where the iterator is awaited or entered.
             idle_timeout: End the iteration after this many seconds without a change. Default: never.
 
         Raises:
@@ -213,11 +214,16 @@ class _Changes(Follower):
         self._path = path
         self._prefix = prefix
         self._since = since
+        self.starts_now = since is None
+
+    def take_position(self) -> Plan[None]:
+        if self._since is None:
+            _, self._since = yield from self._following.execute(watch_call(self._path, None, 0.0, self._prefix))
 
     def next_page(self) -> Plan[Sequence[Change] | None]:
+        yield from self.take_position()
         following = self._following
-        wait_s = 0.0 if self._since is None else following.wait_s()  # the first response only establishes the revision
-        page, self._since = yield from following.execute(watch_call(self._path, self._since, wait_s, self._prefix))
+        page, self._since = yield from following.execute(watch_call(self._path, self._since, following.wait_s(), self._prefix))
         if page:
             following.received()
         return None if following.is_over else page

@@ -24,7 +24,9 @@ def blocking(ayder: Client) -> None:
 
 async def awaiting(ayder: AsyncClient) -> None:
     assert_type(ayder.topic("t").send("v"), Awaitable[Receipt])
-    assert_type(ayder.group("g").read("t"), AsyncIterator[GroupRecord[Awaits]])
+    assert_type(await ayder.group("g").read("t"), AsyncIterator[GroupRecord[Awaits]])
+    async with ayder.topic("t").read("latest") as records:
+        assert_type(records, AsyncIterator[Record])
     async with ayder.topic("t").producer() as producer:
         assert_type(producer.send("v"), Awaitable[None])
 """
