@@ -47,11 +47,6 @@ def add_sharing_arguments(parser: argparse.ArgumentParser) -> None:
         type=value_of(lambda text: [duration_ms(delay) / 1000 for delay in text.split(",")]),
         help="retry delays after the first, second and later attempts (default: 1s,10s,1m)",
     )
-    sharing.add_argument(
-        "--default-from",
-        choices=("earliest", "latest"),
-        help="where the group starts if it has no commit yet (default: earliest)",
-    )
 
 
 def _attempts(text: str) -> float:
@@ -70,8 +65,6 @@ def check_sharing_arguments(options: Options) -> None:
     for name, value in settings.items():
         if value is not None:
             raise UsageError(f"{name} needs --share; for a queue, use `ayder queue update`")
-    if options.default_from is not None:
-        raise UsageError("--default-from needs --share")
 
 
 def _refuse_queue_options(options: Options) -> None:
@@ -112,7 +105,7 @@ class Member:
         self._attempts: dict[tuple[str, int], tuple[int, int]] = {}
         """The offset of each partition's last record, and how often its program has been run."""
 
-        default_from = options.default_from or "earliest"
+        default_from = options.default_from
         read = reading.Options(None, True, None, None, group.name, idle_timeout, default_from=default_from, skip_erased=True)
         handling = Handling(self._run_program, _COMMIT_S, grace=math.inf, logs_errors=False, is_fatal=_is_fatal)
         retries = RetrySettings.of(options.dead_letter, options.attempts, options.backoff or DEFAULT_BACKOFF_S)
