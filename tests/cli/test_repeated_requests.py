@@ -137,7 +137,7 @@ def use_queues(client, name):
 
 CLIENT = Path(ayder.client.__file__).parent
 NOT_SENT_TWICE = {
-    "receiver._ack_and_receive": "a repeated receive leases further records, as Q-2 says",
+    "job_source.ack_and_receive": "a repeated receive leases further records, as Q-2 says",
     "queue_admin.change_jobs": "tests/system/lost_responses/administration.py has its requests",
     "result_acks._transaction": "tasks have their rows in tests/system/lost_responses",
     "sending.produce": "a transaction with an idempotency key",
