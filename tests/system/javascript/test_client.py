@@ -35,6 +35,12 @@ def test_reading_from_the_previous_release(previous_url, name):
     assert run_scenario(previous_url, "read_scenarios.mjs", name) == "passed\n"
 
 
+@each_scenario_of("start_scenarios.mjs")
+@pytest.mark.parametrize("node", ["url", "previous_url"])
+def test_the_start_of_a_queue(request, node, name):
+    assert run_scenario(request.getfixturevalue(node), "start_scenarios.mjs", name) == "passed\n"
+
+
 @each_scenario_of("sharing_scenarios.mjs")
 def test_sharing(url, name):
     assert run_scenario(url, "sharing_scenarios.mjs", name) == "passed\n"

@@ -23,7 +23,7 @@ for await (const record of client.read("t", { key: "k", ownPartition: true, sinc
 }
 const replies = await client.read(["a.*", "b"], { start: "latest", follow: true, skipErased: true, signal });
 for await (const record of replies) console.log(record.topic);
-await connect({ maxInFlight: 8 }).work("t", "g", (job) => job.receipt.length, { timeoutMs: 1 });
+await connect({ maxInFlight: 8 }).work("t", "g", (job) => job.receipt.length, { timeoutMs: 1, start: "latest" });
 const producer = client.producer("t", { holdsCommits: false });
 await client.work("t", "g", (job) => producer.send(job.value, { key: job.key }), { prefetch: false });
 await producer.flush();

@@ -1,7 +1,7 @@
 /** Reads records without a group. */
 
 import { FIRST_BACKOFF_MS } from "./limits.js";
-import { segment } from "./names.js";
+import { isSeveral, segment } from "./names.js";
 import { hasAny, rejectUnknown, requireBoolean, requireInteger } from "./options.js";
 import { MAX_PAGE_SIZE, PAGE_RECORDS, StoredRecord, checkedPage, isErased } from "./records.js";
 import { stringify } from "./values.js";
@@ -161,8 +161,9 @@ function recordsEndpoint(topics, options) {
 
   const filter = { key, key_prefix: keyPrefix, header, own_partition: ownPartition ? 1 : undefined };
   const query = { ...filter, ...bounds, strict_bounds: hasAny(bounds) ? 1 : undefined, limit: pageSize, encoding: "b64" };
-  const isSeveral = Array.isArray(topics) || /[*,]/.test(topics);
-  if (!isSeveral) return { path: `/broker/topics/${segment(topics)}${isWholeTopic ? "" : `/${partition}`}/records`, query };
+  if (!isSeveral(topics)) {
+    return { path: `/broker/topics/${segment(topics)}${isWholeTopic ? "" : `/${partition}`}/records`, query };
+  }
   if (hasOnePartition) throw new TypeError("partition and ownPartition need a single topic, not a list or a pattern");
   return { path: "/broker/records", query: { ...query, topics: [topics].flat().join(",") } };
 }
