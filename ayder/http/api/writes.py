@@ -29,6 +29,7 @@ class BatchReceipt(Ok, Produced):
     first_offset: Offset
     count: Count
     results: NotRequired[list[PartitionReceipt]]
+    partitions: NotRequired[Annotated[list[Partition], "With `Ayder-List-Partitions: 1`, the partition of each record"]]
 
 
 class OperationResult(TypedDict, total=False):

@@ -467,3 +467,42 @@ export async function handlersWaitBeforeTheyFillTheBuffer() {
   await new Running({ handle: () => void producer.send(value) }).stopAfter(30);
   assert.deepEqual([await unread(), warnings], [[], []]);
 }
+
+export async function sendResolvesWithThePositionOfItsRecord() {
+  const placements = [() => ({}), (value) => ({ key: `k${value % 17}` }), (value) => ({ partition: value % 2 })];
+  const cases = [
+    { settings: { partitions: 1 }, count: 5, placements: placements.slice(0, 2) },
+    { settings: { partitions: 5 }, count: 5100, placements }, // two batches, of which the node encodes one in a thread
+    { settings: { partitions: 5, storage: "rocket" }, count: 50, placements },
+    { settings: { priorities: 3 }, count: 50, placements: [placements[1], (value) => ({ priority: value % 3 })] },
+  ];
+  for (const [number, { settings, count, placements }] of cases.entries()) {
+    const name = `${topic}.${number}`;
+    await api("POST", "/broker/topics", { name, ...settings });
+    const producer = client.producer(name);
+    const sent = await Promise.all(range(count).map((value) => producer.send(value, placements[value % placements.length](value))));
+    assert.deepEqual(sent, await positionsIn(name));
+  }
+}
+
+export async function positionsSurviveALostResponseNewPartitionsAndABadRecord() {
+  await create(topic, 2);
+  let hasLost = false;
+  async function loseFirstSuccess(_url, pass) {
+    const reply = await pass();
+    if (hasLost || reply.status !== 200) return reply;
+    hasLost = true;
+    await api("PUT", `/broker/topics/${topic}`, { partitions: 7 });
+  }
+  const producer = (await throughProxy(loseFirstSuccess)).producer(topic);
+  const sending = range(40).map((value) => producer.send(value, { key: `k${value}` }));
+  await assert.rejects(producer.send(40, BAD), { status: 400 });
+  assert.deepEqual(await Promise.all(sending), await positionsIn(topic));
+}
+
+/** Return the positions of a topic's records, whose values are their indexes in the result. */
+async function positionsIn(name) {
+  const positions = [];
+  for await (const record of client.read(name)) positions[record.json()] = { partition: record.partition, offset: record.offset };
+  return positions;
+}

@@ -56,6 +56,20 @@ def test_producers(url, name):
     assert run_scenario(url, "producer_scenarios.mjs", name) == "passed\n"
 
 
+def test_a_producer_guesses_no_position_with_the_previous_release(previous_url):
+    program = """
+        const client = (await import("ayder")).connect();
+        await client.request("POST", "/broker/topics", { body: { name: "t", partitions: 2 } });
+        const producer = client.producer("t");
+        for (const partitions of [[1, 1], [0, 1]]) {
+          const positions = await Promise.all(partitions.map((partition) => producer.send("v", { partition })));
+          console.log(positions.map((position) => (position ? `${position.partition}/${position.offset}` : "none")).join());
+        }
+    """
+    output = run("node", "--input-type=module", "--eval", program, cwd=HERE, AYDER_URL=previous_url, AYDER_TOKEN="dev")
+    assert output == "1/0,1/1\nnone,none\n"
+
+
 @each_scenario_of("spare_scenarios.mjs")
 def test_spare_jobs(url, name):
     assert run_scenario(url, "spare_scenarios.mjs", name) == "passed\n"

@@ -71,6 +71,15 @@ export function receipts(fields) {
   });
 }
 
+/** Return the partition and offset of each record of a batch, or nothing if the response does not determine them. */
+export function positionsOf(fields) {
+  const results = receipts(fields);
+  // A node of 0.15.0 lists no partitions.
+  const partitions = fields.partitions ?? (results.length === 1 ? Array(fields.count).fill(fields.partition) : []);
+  const next = new Map(results.map((receipt) => [receipt.partition, receipt]));
+  return partitions.map((partition) => ({ partition, offset: next.get(partition).offset++ }));
+}
+
 export function checkedPage(fields) {
   if (!Array.isArray(fields.messages)) throw new TypeError("the response is not a page of records");
   return fields;

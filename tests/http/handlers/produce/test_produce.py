@@ -281,6 +281,16 @@ async def test_a_typed_batch_spans_partitions() -> None:
         assert sum(map(len, await everything(client))) == 3
 
 
+async def test_a_typed_batch_lists_the_partition_of_each_record_if_asked() -> None:
+    async with running() as client:
+        await with_topic(client)
+        target = "/broker/topics/t/produce-ndjson?format=records"
+        body = b'{"value":"a","partition":1}\n{"value":"b","partition":0}\n{"value":"c","key":"21"}'
+        listed = (await client.call("POST", target, body, headers={b"ayder-list-partitions": b"1"}, ok=200)).json()
+        assert listed["partitions"] == [1, 0, partition_for_key(b"21", 2)]
+        assert "partitions" not in (await client.call("POST", target, body, ok=200)).json()
+
+
 async def test_partition_minus_one_means_no_partition() -> None:
     """The C implementation returns -1 when no partition was given, and its clients send that value back."""
     async with running() as client:
