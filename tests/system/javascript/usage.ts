@@ -26,7 +26,7 @@ for await (const record of replies) console.log(record.topic);
 await connect({ maxInFlight: 8 }).work("t", "g", (job) => job.receipt.length, { timeoutMs: 1, start: "latest" });
 const producer = client.producer("t", { holdsCommits: false });
 await client.work("t", "g", (job) => producer.send(job.value, { key: job.key }), { prefetch: false });
-const sentAt: bigint = (await producer.send("v")).offset;
+console.log((await producer.send("v")).offset + offset);
 await producer.flush();
 const entry = await client.kv("n").get("k");
 try {
