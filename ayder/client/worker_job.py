@@ -276,14 +276,19 @@ class WorkerJob(BackgroundContext[Any]):
             yield from self._acks.flush(self.at_most(self.lease.renewal.duration))
 
     # -- the report --------------------------------------------------------------------------------------------------
+    def note_end_of_handler(self, error: BaseException | None) -> None:
+        """Only a job that will not run again has to wait for its output."""
+        will_run_again = error is not None or self.outcome.endpoint in ("nack", "release")
+        self.lease.apply(JobEvent.REPORT if will_run_again else JobEvent.RETURN)
+
     def end(self, error: BaseException | None) -> Plan[None]:
         lease = self.lease
         if self.output is not None:
             self.output.close_block(self.backend)
         try:
             if not lease.is_final:
-                if error is None and self.outcome.endpoint in ("ack", "dead-letter"):
-                    lease.apply(JobEvent.RETURN)
+                self.note_end_of_handler(error)
+                if lease.state is not JobState.REPORTING:
                     yield from self._finish_output()
                 yield from self._report(error)
         finally:

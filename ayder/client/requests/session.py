@@ -37,6 +37,8 @@ class Session:
     new_worker_name: Callable[[], str]
     """Returns a new default name for a queue's worker."""
     buffers: WeakValueDictionary[int, Buffer] = field(default_factory=WeakValueDictionary)
+    abandoned: set[Buffer] = field(default_factory=set)
+    """The prefetched jobs of ``async for`` loops that ended early, until they are released. A ``break`` cannot await that."""
     text_bytes_topics: set[tuple[str, bool]] = field(default_factory=set)
     """The topics that have passed ``check_bytes``, each with its argument ``converts``."""
 
