@@ -99,6 +99,22 @@ async def test_a_start_leaves_the_jobs_of_running_workers_alone():
         assert await unread(client, "u") == []
 
 
+@pytest.mark.parametrize("is_trimmed", [False, True])
+async def test_a_start_skips_no_job_of_a_queue_that_has_finished_none(is_trimmed):
+    """A worker that starts at the end goes on to commit offset 0."""
+    async with running() as client:
+        await create(client, "t")
+        if is_trimmed:
+            await trim(client)
+        (job,) = (await client.post("/broker/queue/t/g/receive?limit=1"))["messages"]
+        await client.post("/broker/queue/t/g/nack", {"receipts": [job["receipt"]], "delay_ms": 0})
+        await trio.sleep(60)  # the worker has gone
+        assert not await start(client, "latest")
+        await client.post("/broker/commit", {"topic": "t", "group": "g", "partition": 0, "next_offset": 0})
+        jobs = (await client.get("/broker/queue/t/g/jobs"))["jobs"]
+        assert sorted(job["attempt"] for job in jobs) == [0] * (1 if is_trimmed else 5) + [1]
+
+
 async def test_a_start_respects_the_limit_of_groups():
     async with running(topics__max_groups=1) as client:
         await create(client, "t")
