@@ -120,17 +120,18 @@ async def test_a_removal_that_stops_partway_does_not_claim_that_nothing_happened
 async def test_dead_letters_and_redrive_are_split_over_entries():
     async with leader_with_small_frames() as client:
         await client.post("/broker/topics", {"name": "t", "partitions": 1})
-        await client.call("PUT", "/broker/queue/t/g", {"max_attempts": 1, "dead_letter": "dead"}, ok=200)
         values = [b"%04d" % number * 500 for number in range(700)]
         for at in range(0, len(values), 100):
             await client.produce("t", *values[at : at + 100])
         receive = "/broker/queue/t/g/receive?limit=1000&max_bytes=4000000"
         receipts = [one["receipt"] for one in (await client.post(receive))["messages"]]
         assert len(receipts) == 700
+        await client.call("PUT", "/broker/queue/t/g", {"max_attempts": 1, "dead_letter": "dead"}, ok=200)
 
         await client.post("/broker/queue/t/g/nack", {"receipts": receipts, "reason": "r" * 1000})
         assert client.node.broker.topic("dead").partitions[0].next_offset == 700
         assert (await client.post("/broker/queue/t/g/redrive", {"limit": 1000}))["redriven"] == 700
+        await client.call("PATCH", "/broker/queue/t/g", {"max_attempts": 2}, ok=200)
         assert [one["value"].encode() for one in (await client.post(receive))["messages"]] == values
 
 

@@ -227,10 +227,11 @@ async def test_lookups_end_once_the_keys_from_before_the_erasure_are_forgotten(t
 async def last_attempts(client):
     """Lease a record with the key and one without it for their last attempt, and return their receipts."""
     await client.post("/broker/topics", {"name": "t", "partitions": 1})
-    await client.call("PUT", QUEUE, {"max_attempts": 1, "dead_letter": "t.dead"}, ok=200)
     await client.post("/broker/topics/t/produce?key=other", b"stays")
     await client.post(f"/broker/topics/t/produce?key={NAME}", VALUE)
-    return {"receipts": [one["receipt"] for one in (await client.post(f"{QUEUE}/receive?limit=2"))["messages"]]}
+    batch = (await client.post(f"{QUEUE}/receive?limit=2"))["messages"]
+    await client.call("PUT", QUEUE, {"max_attempts": 1, "dead_letter": "t.dead"}, ok=200)  # earlier, each would have come alone
+    return {"receipts": [one["receipt"] for one in batch]}
 
 
 async def values(client, topic):

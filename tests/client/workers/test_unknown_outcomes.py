@@ -127,7 +127,7 @@ def test_only_a_loop_with_an_open_job_asks_for_a_second_batch_and_not_after_a_lo
     with next(node.jobs), next(node.jobs):
         pass
     receives = [parameters(request) for request in node.asked if "/receive" in request.url]
-    assert ["one_batch_per_partition" in query for query in receives] == [True, True, False, True]
+    assert [query["one_batch_per_partition"] for query in receives] == ["1", "1", "0", "1"]
 
 
 @pytest.mark.slow

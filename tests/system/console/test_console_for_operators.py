@@ -218,8 +218,8 @@ def test_schema_validation_can_be_turned_on_and_off(browser: Browser, node: Node
 def test_dead_letters_can_be_redriven(browser: Browser, node: Node) -> None:
     queue = "/broker/queue/mails/mailer"
     node.produce("mails", *({"value": f"mail {n}", "partition": 0} for n in range(5)))
-    node.call("PUT", queue, {"max_attempts": 1, "dead_letter": "mails.dead"})
     held = node.call("POST", f"{queue}/receive?limit=3&lease_ms=600000")["messages"]
+    node.call("PUT", queue, {"max_attempts": 1, "dead_letter": "mails.dead"})
     node.call("POST", f"{queue}/nack", {"receipts": [held[0]["receipt"]], "reason": "smtp down"})
     sign_in(browser, node)
     browser.click("nav a", "Queues")

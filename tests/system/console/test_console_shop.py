@@ -209,8 +209,8 @@ def test_avro_is_produced_decoded_and_searched(browser, shop, snap):
     snap("avro")
 
     queue = "/broker/queue/payments/ledger"
-    shop.call("PUT", queue, {"max_attempts": 1, "dead_letter": "payments.dead"})
     leased = shop.call("POST", f"{queue}/receive", b"")["messages"]
+    shop.call("PUT", queue, {"max_attempts": 1, "dead_letter": "payments.dead"})
     shop.call("POST", f"{queue}/nack", {"receipts": [job["receipt"] for job in leased]})
     visit(browser, "topics/payments.dead", "Kenji Sato")
     browser.see('"amount":12.50')

@@ -36,6 +36,8 @@ class Request(NamedTuple):
 class Case(NamedTuple):
     settings: dict
     requests: list[Request]
+    is_plain: bool
+    """Whether the worker leaves the size of its batches to the node's defaults."""
 
 
 def generate(random):
@@ -49,7 +51,8 @@ def generate(random):
     actions += random.choices(list(ACTIONS), list(ACTIONS.values()), k=12)
     actions += ["redrive", "receive"]
     durations = [SHORT_MS, SHORT_MS, LONG_MS]
-    return Case(settings, [Request(action, random.randrange(3), random.choice(durations)) for action in actions])
+    requests = [Request(action, random.randrange(3), random.choice(durations)) for action in actions]
+    return Case(settings, requests, is_plain=random.random() < 0.25)
 
 
 def run(cases):
@@ -65,7 +68,7 @@ def run(cases):
 
     async def run_case(case):
         async with running() as client:
-            queue = _Queue(client, case.settings)
+            queue = _Queue(client, case.settings, is_plain=case.is_plain)
             await queue.create()
             return [await queue.perform(request) for request in case.requests]
 
@@ -77,7 +80,8 @@ class _Queue:
 
     PATH = "/broker/queue/jobs/workers"
 
-    def __init__(self, client, settings):
+    def __init__(self, client, settings, *, is_plain):
+        self.is_plain = is_plain
         self.client = client
         self.settings = settings
         self.receipts = []
@@ -101,14 +105,26 @@ class _Queue:
         action = request.action
         if action == "receive" and self.settings["order"] != "none":
             action += f" by {self.settings['order']}"
+        if request.action == "receive" and self.is_plain:
+            action += " with the defaults"
         if any(end < trio.current_time() for end in self.last_attempts.values()):
             action += " after a last lease expired"
         receipt = self.receipts[-1 - request.job % len(self.receipts)] if self.receipts else None
         reply = await self.client.call("POST", *self._target_and_body(request, receipt))
         response = reply.json()
+        if reply.status == 200 and request.action == "receive":
+            await self._receive_the_rest(request, response)
         if reply.status == 200:
             self._note_leases(request, receipt, response)
         return Step(action, reply.status == 200, _without_varying_fields(response))
+
+    async def _receive_the_rest(self, request, response):
+        """Add the jobs that the node delivers in further batches."""
+        page = response
+        while page["messages"]:
+            page = await self.client.post(*self._target_and_body(request, None))
+            response["messages"] += page["messages"]
+        response["count"] = len(response["messages"])
 
     def _target_and_body(self, request, receipt):
         target = f"{self.PATH}/{request.action}"
@@ -116,7 +132,8 @@ class _Queue:
             case "produce":
                 return f"/broker/topics/jobs/produce?key=k{request.job}", b"job"
             case "receive":
-                return f"{target}?limit=100&worker=w&lease_ms={request.duration_ms}", b""
+                batches = "" if self.is_plain else "&prefetch=1&one_batch_per_partition=0"
+                return f"{target}?limit=100&worker=w&lease_ms={request.duration_ms}{batches}", b""
             case "ack" | "release":
                 return target, {"receipts": [receipt]}
             case "ack-batch":

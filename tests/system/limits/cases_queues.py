@@ -160,10 +160,17 @@ def cancel_or_run_now(api, jobs):
     return Request(f"{queue}/{action}", first_jobs(jobs), verify=settles("cancelled" if action == "cancel" else "due", jobs))
 
 
+def receive_for_the_last_time(api, queue, count):
+    """The attempts are limited afterwards, because a last attempt is delivered alone."""
+    held = receive(api, queue, count)
+    api.ok("PATCH", queue, {"max_attempts": 1})
+    return held
+
+
 @case(f"POST {QUEUE}/dead-letter", f"POST {QUEUE}/discard", jobs=Range(1000, minimum=1))
 def dead_letter_or_discard(api, jobs):
-    queue = new_queue(api, api.shared_topic(1, records=1 + RECEIPTS), max_attempts=1, dead_letter=api.name())
-    held = receive(api, queue, max(1, jobs))
+    queue = new_queue(api, api.shared_topic(1, records=1 + RECEIPTS), dead_letter=api.name())
+    held = receive_for_the_last_time(api, queue, max(1, jobs))
     if api.route.endswith("/dead-letter"):
         return Request(f"{queue}/dead-letter", first_jobs(jobs), verify=settles("dead", jobs))
     api.ok("POST", f"{queue}/nack", {"receipts": held})
@@ -187,8 +194,8 @@ def last_attempts(api, shape):
     count, size, key, headers = SHAPES[shape]
     topic, dead = api.topic(name_length=NAME), api.name()
     api.fill(topic, [typed_record(key, headers, value="v" * size)] * count)
-    queue = new_queue(api, topic, NAME, max_attempts=1, dead_letter=dead)
-    return queue, topic, dead, receive(api, queue, count)
+    queue = new_queue(api, topic, NAME, dead_letter=dead)
+    return queue, topic, dead, receive_for_the_last_time(api, queue, count)
 
 
 def dead_letter_request(api, shape, reason):

@@ -243,8 +243,9 @@ def _fail_all_jobs(topic, group):
     """Move every record to a new dead-letter topic, and return its name and the queue's path."""
     dead = _create(topic, group)
     queue = f"/broker/queue/{topic.name}/{group}"
+    jobs = _receive_all(topic, queue)  # first, because a last attempt is delivered alone
     topic.client.api("PUT", queue, {"max_attempts": 1, "dead_letter": dead})
-    _post(topic, f"{queue}/nack", {"receipts": [job["receipt"] for job in _receive_all(topic, queue)]})
+    _post(topic, f"{queue}/nack", {"receipts": [job["receipt"] for job in jobs]})
     wait_for(lambda: len(_export_lines(topic, dead)) == len(topic.stored))
     return dead, queue
 

@@ -1,4 +1,4 @@
-"""Limits on what a queue delivers: how many records it tracks at once, and which records may share a batch."""
+"""Limits on how many records a queue tracks at once."""
 
 from __future__ import annotations
 
@@ -6,8 +6,7 @@ from typing import Final
 
 from ayder.broker.queues.restrictions.memory_guard import QueueMemoryGuard
 from ayder.broker.state.in_flight import InFlightRecords
-from ayder.broker.state.queues import BY_PARTITION, Queue
-from ayder.model.commands import QueueSettings
+from ayder.broker.state.queues import Queue
 from ayder.model.errors import AyderError, ErrorCode
 
 MAX_WAITING: Final = 4_000_000
@@ -70,24 +69,3 @@ class Capacity:
     def refuse_parking(self) -> None:
         """Set ``error``, because the next record of a partition must wait and ``parking_allowance`` is 0."""
         self.error = self.error or self._memory.refuse()
-
-
-def prefetchable(records: InFlightRecords, first: int, count: int, settings: QueueSettings) -> int:
-    """Return how many of the ``count`` records from offset ``first`` may go in one batch to a worker that prefetches.
-
-    Such a worker processes its batch one record at a time. If it dies, every record in the batch uses up an attempt, although
-    only one was started. The batch therefore ends before a record that is on its last attempt or whose lease has expired.
-
-    In a queue ordered by partition, it ends before any record that has failed. There an expired lease cannot be told from a
-    nack, because the lease is cleared when the partition moves to another worker.
-    """
-    in_order = settings.order == BY_PARTITION
-    shareable = 0
-    for number, begin, end in records.pieces(first, count):
-        rows = records.row_groups[number]
-        for attempts, lease in zip(rows.attempts[begin:end], rows.leases[begin:end], strict=True):
-            is_last_attempt = 0 < settings.max_attempts <= attempts + 1
-            if lease or (in_order and attempts) or is_last_attempt:
-                return shareable
-            shareable += 1
-    return shareable

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from typing import Any
+from urllib.parse import parse_qsl, urlencode
 
 import msgspec
 
@@ -15,6 +16,16 @@ async def receive(client: Client, query: str = "", queue: str = QUEUE) -> list[d
     page = await client.post(f"{queue}/receive?{query}")
     assert page["count"] == len(page["messages"])
     return list(page["messages"])
+
+
+async def collect(client: Client, query: str = "", queue: str = QUEUE) -> list[dict[str, Any]]:
+    """Lease up to ``limit`` records, also if they come in several batches because they are on their last attempt or in order."""
+    parameters = {"limit": "10", "one_batch_per_partition": "0", **dict(parse_qsl(query))}
+    limit = int(parameters["limit"])
+    held: list[dict[str, Any]] = []
+    while len(held) < limit and (batch := await receive(client, urlencode({**parameters, "limit": limit - len(held)}), queue)):
+        held += batch
+    return held
 
 
 def receipts(messages: list[dict[str, Any]], **fields: object) -> dict[str, Any]:

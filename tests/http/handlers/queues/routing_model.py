@@ -139,20 +139,26 @@ class Model:
             assert page.get("limited") == reached
             assert not self.due() or page.get("incomplete")
             assert not self.due() or reached or self.order == "partition", "a job is due, and every limit has room"
-        for message in page["messages"]:
-            self.deliver(message)
+        for place, message in enumerate(page["messages"]):
+            self.deliver(message, place, page["count"])
 
-    def deliver(self, message):
+    def must_go_alone(self, job):
+        """This holds for limits below 20."""
+        return job.attempts + 1 >= MAX_ATTEMPTS or (job.attempts and (job.receipt or self.order == "partition"))
+
+    def deliver(self, message, place, count):
         (job,) = [one for one in self.jobs if (one.partition, one.offset) == (message["partition"], message["offset"])]
         assert message["value"] == job.value
         assert job.until <= self.now
         lane = self.lane(job)
         earlier = lane[: lane.index(job)]
         assert not earlier or (self.order == "partition" and set(earlier) <= set(self.live_leases()))
+        assert len(earlier) <= place, "an earlier batch of the partition may have been lost"
         assert all(self.priority(other) <= self.priority(job) for other in self.due()), "a higher priority is due"
         if any(self.priority(other) < self.priority(job) for other in self.due()):
             self.seen.add("overtook a lower priority")
-        self.check_fairness(job)
+        assert count == 1 or not self.must_go_alone(job)
+        self.check_fairness(job, may_pass_over=place > 0 and any(map(self.must_go_alone, self.due())))
 
         self.end_later_leases(job)
         assert self.reached_limit() is None
@@ -169,11 +175,11 @@ class Model:
         for priority in self.overtaking.keys() - with_new_jobs:
             del self.overtaking[priority]
 
-    def check_fairness(self, job):
+    def check_fairness(self, job, *, may_pass_over):
         overtaking = self.overtaking[self.priority(job)]
         rivals = [one for one in self.due() if self.priority(one) == self.priority(job)]
         kinds = {one.was_delivered for one in [job, *rivals]}
-        if kinds != {False, True}:
+        if kinds != {False, True} or may_pass_over:
             overtaking.clear()
         else:
             overtaking.append(job.was_delivered)

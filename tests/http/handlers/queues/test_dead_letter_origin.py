@@ -4,7 +4,7 @@ import pytest
 import trio
 
 from ayder.http.handlers import schedules
-from tests.http.handlers.queues.queue_requests import QUEUE, create, finish_all, receive, send, values
+from tests.http.handlers.queues.queue_requests import QUEUE, collect, create, finish_all, receive, send, values
 from tests.support.clocks import Clocks
 from tests.support.in_process import running, scoped_tokens
 
@@ -83,5 +83,5 @@ async def test_the_schema_applies_only_to_dead_letters_of_another_topic(is_recre
         counts = [(result["redriven"], result.get("failed", 0)) for result in (first, rest)]
         assert all(result.get("schema_mismatches") == result.get("failed") for result in (first, rest))
         assert counts == ([(2, 2), (1, 1)] if is_recreated else [(4, 0), (2, 0)])
-        assert values(await receive(client, "limit=10")) == ([*"123"] if is_recreated else [*"a12bc3"])
+        assert values(await collect(client, "limit=10")) == ([*"123"] if is_recreated else [*"a12bc3"])
         assert (await client.post(f"{QUEUE}/discard", {"all": True}))["discarded"] == (3 if is_recreated else 0)

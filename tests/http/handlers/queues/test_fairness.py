@@ -36,7 +36,7 @@ async def prepare(client, clocks, *, failing=(0,), healthy=(0,), order="none", e
 async def deliveries(client, count, query):
     delivered = []
     while len(delivered) < count:
-        held = await receive(client, f"worker=w&{query}")
+        held = await receive(client, f"worker=w&one_batch_per_partition=0&{query}")
         assert held
         delivered += held
     return delivered[:count]
@@ -59,7 +59,9 @@ async def deliveries(client, count, query):
 async def test_the_kinds_take_turns_of_four(clocks, layout, ending, query):
     async with running() as client:
         await prepare(client, clocks, ending=ending, **layout)
-        assert "".join(values(await deliveries(client, 24, query))) == TURNS
+        go_alone = "prefetch" in query and ending == "expire" and layout.get("order") != "partition"
+        expected = "RRRRNNNNNNRRRRNNNNNNRRRR" if go_alone else TURNS  # new jobs then fill the last batch of their turn
+        assert "".join(values(await deliveries(client, 24, query))) == expected
 
 
 @pytest.mark.parametrize("limit", [1, 4])
@@ -88,7 +90,7 @@ async def test_a_delayed_job_gets_its_turn_behind_thousands_of_due_retries(clock
 async def test_partition_order_takes_precedence(clocks):
     async with running() as client:
         await prepare(client, clocks, order="partition")
-        assert values(await receive(client, "worker=w&limit=100")) == ["R"] * 12
+        assert values(await receive(client, "worker=w&limit=1000")) == ["R"] * 12
 
 
 @pytest.mark.slow

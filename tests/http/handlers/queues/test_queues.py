@@ -9,7 +9,7 @@ import trio
 
 from ayder.broker.queues.coordinator import QueueCoordinator
 from ayder.broker.queues.leasing.waiting_workers import Waiter
-from tests.http.handlers.queues.queue_requests import QUEUE, keyed, put, receipts, receive, values
+from tests.http.handlers.queues.queue_requests import QUEUE, collect, keyed, put, receipts, receive, values
 from tests.support.clocks import Clocks
 from tests.support.in_process import running, scoped_tokens
 
@@ -247,7 +247,7 @@ async def test_one_batch_per_partition_skips_no_record_of_a_lost_response(clocks
         assert (page["messages"], page["incomplete"]) == ([], True)
 
         clocks.pass_ms(1500)
-        first, second = await receive(client, query)
+        first, second = await collect(client, "worker=w&lease_ms=1000&limit=2")
         assert [(one["value"], one["attempt"]) for one in (first, second)] == [("0", 2), ("1", 1)]
         page = await client.post(f"{QUEUE}/receive?{query}", {"ack": [first["receipt"]]})
         assert page["messages"] == []
@@ -260,22 +260,22 @@ async def test_a_partition_keeps_its_order_after_a_nack_or_a_worker_timeout(cloc
         await client.post("/broker/topics", {"name": "t", "partitions": 1})
         await put(client, order="partition")
         await client.produce("t", b"0", b"1", b"2", b"3")
-        first = await receive(client, "worker=a&limit=2")
-        second = await receive(client, "worker=a&limit=2")
+        first = await collect(client, "worker=a&limit=2")
+        second = await collect(client, "worker=a&limit=2")
         assert values(first + second) == ["0", "1", "2", "3"]
         await client.post(f"{QUEUE}/nack", receipts(first[1:], delay_ms=50))
         late = await client.post(f"{QUEUE}/ack", receipts(second), ok=409)
         assert late["refused"][0]["reason"] == "given_back"
-        assert await receive(client, "worker=a") == []
+        assert await collect(client, "worker=a") == []
         clocks.pass_ms(50)
-        again = await receive(client, "worker=a")
+        again = await collect(client, "worker=a")
         assert [(one["value"], one["attempt"]) for one in again] == [("1", 2), ("2", 1), ("3", 1)]
         await client.post(f"{QUEUE}/ack", receipts(first[:1]))
-        assert await receive(client, "worker=b") == []
+        assert await collect(client, "worker=b") == []
         clocks.pass_ms(29_999)
-        assert await receive(client, "worker=b") == []
+        assert await collect(client, "worker=b") == []
         clocks.pass_ms(1)
-        moved = await receive(client, "worker=b")
+        moved = await collect(client, "worker=b")
         assert values(moved) == ["1", "2", "3"]
 
 
@@ -286,12 +286,12 @@ async def test_the_last_failed_attempt_creates_a_dead_letter_that_can_be_redrive
         reply = await put(client, max_attempts=2, dead_letter="t.dead", backoff_ms=[])
         assert (reply["max_attempts"], reply["dead_letter"], reply["order"]) == (2, "t.dead", "none")
         for attempt in (1, 2):
-            held = await receive(client)
+            held = await collect(client)
             assert {one["attempt"] for one in held} == {attempt}
             given_back = await client.post(f"{QUEUE}/nack", receipts(held[:2], reason="smtp down"))
             assert (given_back["nacked"], given_back.get("dead", 0)) == (2, 0 if attempt == 1 else 2)
             await client.post(f"{QUEUE}/nack" if attempt == 1 else f"{QUEUE}/ack", receipts(held[2:]))
-        assert await receive(client) == []
+        assert await collect(client) == []
         facts = await client.get(QUEUE)
         assert (facts["dead"], facts["ready"], facts["in_flight"], facts["delayed"], facts["oldest_ms"]) == (2, 0, 0, 0, None)
         dead = [one for number in range(8) for one in (await client.get(f"/broker/topics/t.dead/{number}/records"))["messages"]]
@@ -305,9 +305,9 @@ async def test_the_last_failed_attempt_creates_a_dead_letter_that_can_be_redrive
         }
         assert (await client.post(f"{QUEUE}/redrive", wanted))["redriven"] == 1
         assert (await client.post(f"{QUEUE}/redrive", wanted))["redriven"] == 0
-        back = await receive(client)
+        back = await collect(client)
         assert [(one["value"], one["attempt"], one["partition"]) for one in back] == [("worse", 1, 0)]
-        assert "worse" not in values(await receive(client, queue="/broker/queue/t/other"))[3:], "for this queue alone"
+        assert "worse" not in values(await collect(client, queue="/broker/queue/t/other"))[3:], "for this queue alone"
         assert (await client.post(f"{QUEUE}/redrive"))["redriven"] == 1
 
 
@@ -315,9 +315,9 @@ async def test_expired_leases_also_create_dead_letters(clocks: Clocks) -> None:
     async with running() as client:
         await client.produce("t", b"0", b"1")
         await put(client, max_attempts=1, dead_letter="t.dead")
-        await receive(client)
+        await collect(client)
         clocks.pass_ms(30_000)
-        assert await receive(client) == []
+        assert await collect(client) == []
         assert (await client.get(QUEUE))["dead"] == 2
         (letter, _) = (await client.get("/broker/topics/t.dead/0/records"))["messages"]
         assert letter["headers"]["ayder-dead-attempts"] == "1" and "without an answer" in letter["headers"]["ayder-dead-reason"]

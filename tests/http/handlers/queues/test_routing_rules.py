@@ -14,13 +14,13 @@ from ayder.model.commands import GrowTopic, PutQueue, QueueSettings
 from ayder.model.errors import AyderError, ErrorCode
 from ayder.model.queue_ops import QueueOp, QueueOpKind, read_receipts
 from tests.http.handlers.queues.cold_partitions import keep_on_disk
-from tests.http.handlers.queues.queue_requests import QUEUE, put, receipts, receive, send, values
+from tests.http.handlers.queues.queue_requests import QUEUE, collect, put, receipts, receive, send, values
 from tests.support.clocks import Clocks
 from tests.support.in_process import running
 from tests.support.sqs import Sqs, error_name
 
 ORDERS = ["none", "key", "partition"]
-WAIT = "worker=w&wait_ms=20000"
+WAIT = "worker=w&wait_ms=20000&one_batch_per_partition=0"
 
 
 @contextlib.asynccontextmanager
@@ -215,7 +215,7 @@ async def test_a_limited_response_looks_past_records_that_are_not_due(order, lim
             headers = {"ayder-deliver-after-ms": "86400000"} if last == "delayed" else {}
             await send(client, {"key": "eu.last", "value": "last", "headers": headers})
 
-        page = await client.post(f"{QUEUE}/receive?worker=w")
+        page = await client.post(f"{QUEUE}/receive?worker=w&one_batch_per_partition=0")
         assert not page["messages"] and page["limited"] in limits
         assert page.get("incomplete", False) == (last == "due")
 
@@ -314,7 +314,7 @@ async def test_a_job_keeps_its_priority_when_it_is_delivered_again(ending, monke
     async with prioritized() as client:
         await send(client, {"value": "urgent", "key": "ann", "priority": 2}, *[{"value": "low", "priority": 1}] * 9)
         for _ in range(3 if ending == "redrive" else 6 if ending == "release" else 2):
-            held = await receive(client, "limit=1&lease_ms=100")
+            held = await collect(client, "limit=1&lease_ms=100")
             assert values(held) == ["urgent"]
             if ending == "expire":
                 clocks.pass_ms(100)
@@ -322,7 +322,7 @@ async def test_a_job_keeps_its_priority_when_it_is_delivered_again(ending, monke
                 await client.post(f"{QUEUE}/{'release' if ending == 'release' else 'nack'}", receipts(held))
         if ending == "redrive":
             assert (await client.post(f"{QUEUE}/redrive"))["redriven"] == 1
-        assert values(await receive(client, "limit=2")) == ["urgent", "low"]
+        assert values(await collect(client, "limit=2")) == ["urgent", "low"]
 
 
 @pytest.mark.parametrize("limits", [{"concurrency": 1}, {"rate": 1}], ids=str)
@@ -418,10 +418,10 @@ async def test_a_dead_letter_topic_with_priorities_gets_dead_letters_at_the_lowe
         assert client.node.broker.topic("dead").created_index == client.node.broker.topic("t").created_index
         await put(client, max_attempts=1, dead_letter="dead")
         await send(client, *[{"value": key, "key": key, "priority": 2} for key in ("", "a", "b", "c")])
-        await client.post(f"{QUEUE}/nack", receipts(await receive(client)))
+        await client.post(f"{QUEUE}/nack", receipts(await collect(client)))
         assert [partition.next_offset for partition in client.node.broker.topic("dead").partitions] == [4, 0, 0]
         await client.post(f"{QUEUE}/redrive")
-        assert [job["partition"] for job in await receive(client)] == [2] * 4
+        assert [job["partition"] for job in await collect(client)] == [2] * 4
 
 
 async def test_a_dead_letter_of_a_deleted_topic_is_redriven_at_the_lowest_priority():
@@ -470,7 +470,7 @@ async def test_skipping_never_commits_past_an_unfinished_job(order):
     # KurrentDB 4975 and 4023
     async with filtered(order, key_prefix="eu.") as client:
         await send_keys(client, "us.a", "eu.b", "us.c", "us.d", "eu.e", "us.f")
-        held = await receive(client, "worker=w")
+        held = await collect(client, "worker=w")
         assert values(held) == ["eu.b", "eu.e"]
         for job, committed in zip(held, (0, 3), strict=True):
             assert (await client.get("/broker/groups/g"))["partitions"][0]["committed_offset"] == committed
@@ -480,7 +480,7 @@ async def test_skipping_never_commits_past_an_unfinished_job(order):
 async def test_a_new_filter_leaves_read_jobs_and_redriven_copies_alone():
     async with filtered(key_prefix="eu.") as client:
         await send_keys(client, "eu.dead", "eu.read")
-        dead, read = await receive(client)
+        dead, read = await collect(client)
         await client.post(f"{QUEUE}/nack", receipts([dead]))
         await client.post(f"{QUEUE}/release", receipts([read]))
         await send_keys(client, "eu.unread", "us.unread")
@@ -488,9 +488,9 @@ async def test_a_new_filter_leaves_read_jobs_and_redriven_copies_alone():
         await client.post(f"{QUEUE}/redrive")
         expected = ["eu.read", "us.unread", "eu.dead"]
         assert [job["preview"] for job in (await client.get(f"{QUEUE}/jobs"))["jobs"]] == expected
-        assert values(await receive(client)) == expected
+        assert values(await collect(client)) == expected
         await client.call("PUT", "/broker/queue/t/other/filter", {"key_prefix": "eu.d"}, ok=200)
-        assert [job["offset"] for job in await receive(client, queue="/broker/queue/t/other")] == [0]
+        assert [job["offset"] for job in await collect(client, queue="/broker/queue/t/other")] == [0]
 
 
 async def test_a_delayed_record_stops_blocking_its_partition_once_the_filter_rejects_it():

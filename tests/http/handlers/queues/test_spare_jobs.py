@@ -110,8 +110,9 @@ async def test_a_redelivery_shares_no_batch_with_spare_jobs(clocks, ending):
         if ending != "expire":
             await client.post(f"{QUEUE}/{ending}", receipts(held))
         clocks.pass_ms(600)
-        assert offsets(await receive(client, ASK)) == [0, 1]
-        assert offsets(await receive(client, ASK)) == list(range(2, 9))
+        count = 1 if ending == "expire" else 2
+        assert offsets(await receive(client, ASK)) == list(range(count))
+        assert offsets(await receive(client, ASK)) == list(range(count, count + 7))
 
 
 @pytest.mark.slow

@@ -4,7 +4,7 @@ import pytest
 
 from ayder.broker.queues.leasing import recent_workers
 from ayder.client.client import new_worker_name
-from tests.http.handlers.queues.queue_requests import QUEUE, put, receipts, receive, send
+from tests.http.handlers.queues.queue_requests import QUEUE, collect, put, receipts, receive, send
 from tests.support.clocks import Clocks
 from tests.support.in_process import running, scoped_tokens
 from tests.support.lives import node_on_disk
@@ -38,9 +38,9 @@ async def attempts(client):
 async def test_a_hung_job_shows_its_worker_and_running_time(clocks, order):
     async with running() as client:
         await create(client, 3, order=order)
-        held = await receive(client, "limit=2&worker=host-1")
+        held = await collect(client, "limit=2&worker=host-1")
         clocks.pass_ms(1000)
-        held += await receive(client, "limit=1&worker=host-1")
+        held += await collect(client, "limit=1&worker=host-1")
         await client.post(f"{QUEUE}/ack", receipts(held[:1]))
         await client.post(f"{QUEUE}/extend", receipts(held[1:], lease_ms=12 * MINUTE_MS))
         clocks.pass_ms(11 * MINUTE_MS)
@@ -52,7 +52,7 @@ async def test_a_hung_job_shows_its_worker_and_running_time(clocks, order):
 
         clocks.pass_ms(MINUTE_MS)
         assert (await client.get(QUEUE))["recent_workers"] == []
-        await receive(client, "limit=1&worker=host-2")
+        await collect(client, "limit=1&worker=host-2")
         assert holders((await client.get(f"{QUEUE}/jobs"))["jobs"]) == [("host-2", 0), (None, None)]
 
 
@@ -67,9 +67,9 @@ async def test_a_new_leader_learns_the_names_of_busy_workers_from_their_renewals
 
     async with node_on_disk(tmp_path) as client:
         await create(client, 4, order=order)
-        held = await receive(client, "limit=3&worker=host-1")
+        held = await collect(client, "limit=3&worker=host-1")
     async with node_on_disk(tmp_path) as client:
-        held += await receive(client, "limit=1&worker=host-1")
+        held += await collect(client, "limit=1&worker=host-1")
         clocks.pass_ms(1000)
         lease = held[0]["receipt"][20:]
         for elsewhere in (f"{99:016x}0000{lease}", f"{0:016x}0009{lease}"):  # another offset, and another partition
