@@ -19,7 +19,7 @@ A receive request takes these steps:
    holds it (``leasing/recent_workers.py``).
 
 ``last_attempts.py`` dead-letters a record whose last attempt has failed. ``restrictions/memory_guard.py`` keeps the waiting
-records of all queues within the leader's memory.
+records of all queues within the leader's memory. ``takeovers.py`` keeps a group's consumers from its queue's delayed jobs.
 
 Terms used throughout the package:
 

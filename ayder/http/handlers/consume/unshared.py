@@ -17,6 +17,7 @@ from ayder.broker.state.topics import Topic
 from ayder.http.context import Context
 from ayder.http.messages import Request
 from ayder.http.parsing.parameter_types import Header
+from ayder.model.errors import AyderError, ErrorCode
 from ayder.model.records import NAME, TOPIC_NAME
 
 CONSUMER: Final = Header("Ayder-Consumer", "Names a consumer that does not share, as in `NAME;group=GROUP`")
@@ -49,6 +50,7 @@ def note_consumer(context: Context, request: Request, topic_names: Iterable[str]
     """Note the consumer that a request names, if any, and tell it of a duplicate, and of the members that it pauses.
 
     Call this when the request arrives. The end of a long poll does not show that its client is still running.
+    Raises ``AyderError`` (queue_busy) for a read that would run the delayed jobs of the group's queue early.
     """
     value = request.header(_KEY)
     if value is None or not context.broker.driver.ready:
@@ -65,6 +67,10 @@ def note_consumer(context: Context, request: Request, topic_names: Iterable[str]
         topic = context.broker.state.catalogue.by_name.get(topic_name)
         if topic is None or not request.principal.allows("consume", topic_name):  # a token that only reads changes nothing
             continue
+        queue = context.queues.find(topic, consumer.group)
+        is_reading = request.method == "GET" and not consumer.is_last
+        if queue is not None and is_reading and context.queues.takeovers.has_read_delayed_job(queue):
+            raise AyderError(ErrorCode.QUEUE_BUSY, delayed_jobs_message(consumer.group, topic), group=consumer.group)
         topic_ids.add(topic.topic_id)
         activity.read(consumer.group)
         other = activity.unshared.note_request(
@@ -77,6 +83,13 @@ def note_consumer(context: Context, request: Request, topic_names: Iterable[str]
     paused = 0 if consumer.is_last else activity.members.count_reading(consumer.group, topic_ids, now_ms())
     if paused and _PAUSED_HEADER not in request.response_lines:
         request.response_lines += b"%b%d\r\n" % (_PAUSED_HEADER, paused)
+
+
+def delayed_jobs_message(group: str, topic: Topic) -> str:
+    return (
+        f"the queue {group} of topic {topic.name} has delayed jobs, which a consumer would run at once; wait until they are due, "
+        "make them due with `ayder queue run-now`, or use another group"
+    )
 
 
 def reset_warning(context: Context, group: str, topic: Topic) -> str:
