@@ -12,8 +12,6 @@ import (
 	"log"
 	"net/url"
 	"os"
-
-	"example/ayder"
 )
 
 type position struct {
@@ -21,7 +19,7 @@ type position struct {
 	Offset    int64 `json:"offset"`
 }
 
-func produce(ctx context.Context, client *ayder.Client, topic string, value []byte) (position, error) {
+func produce(ctx context.Context, client *Client, topic string, value []byte) (position, error) {
 	// Every retry has the same key, so the record is stored only once.
 	key := make([]byte, 16)
 	if _, err := rand.Read(key); err != nil {
@@ -37,7 +35,7 @@ func main() {
 	if len(os.Args) != 2 {
 		log.Fatal("usage: producer TOPIC")
 	}
-	client, input := ayder.NewClient(), bufio.NewReader(os.Stdin)
+	client, input := NewClient(), bufio.NewReader(os.Stdin)
 	for {
 		line, err := input.ReadBytes('\n')
 		if err != nil && err != io.EOF {

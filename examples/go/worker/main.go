@@ -1,135 +1,126 @@
-// Worker processes the jobs of a queue one at a time, until SIGINT or SIGTERM.
+// Worker processes the jobs of a queue, one at a time. Usage: worker TOPIC GROUP
 package main
 
 import (
-	"context"
+	"bytes"
+	"crypto/rand"
 	"encoding/json"
 	"errors"
 	"fmt"
+	"io"
 	"log"
-	"net/url"
+	"net/http"
 	"os"
-	"os/signal"
-	"syscall"
+	"strings"
 	"time"
-
-	"example/ayder"
 )
-
-var (
-	lease    = milliseconds("LEASE_MS", "30000")
-	workTime = milliseconds("WORK_MS", "0")
-)
-
-// handle stands in for your own work. ctx is cancelled if the lease is lost.
-func handle(ctx context.Context, value []byte) error {
-	if len(value) == 0 {
-		return errors.New("the job is empty")
-	}
-	if !ayder.Pause(ctx, workTime) {
-		return ctx.Err()
-	}
-	_, err := fmt.Printf("%s\n", value)
-	return err
-}
 
 type job struct {
+	Value   string `json:"value"`
 	Receipt string `json:"receipt"`
-	Value   []byte `json:"value_b64"`
 }
 
-type queue struct {
-	client *ayder.Client
-	path   string
-}
-
-type fields map[string]any
-
-// send acts on a job's lease. It logs a failure, after which the job is either finished already or will be redelivered.
-func (q queue) send(ctx context.Context, action string, j job, body fields) bool {
-	body["receipts"] = []string{j.Receipt}
-	encoded, err := json.Marshal(body)
-	if err == nil {
-		err = q.client.Post(ctx, q.path+"/"+action, nil, encoded, &struct{}{})
+// handle stands in for your own work. An error fails the job.
+func handle(j job) error {
+	if j.Value == "" {
+		return errors.New("the job is empty")
 	}
-	if err != nil && ctx.Err() == nil {
-		log.Printf("%s: %v", action, err)
-	}
-	return err == nil
-}
-
-// keepLease returns when ctx is cancelled or the lease cannot be extended.
-func (q queue) keepLease(ctx context.Context, j job) {
-	for ayder.Pause(ctx, lease/3) {
-		if !q.send(ctx, "extend", j, fields{"lease_ms": lease.Milliseconds()}) {
-			return
-		}
-	}
-}
-
-func (q queue) run(j job) {
-	log.Print("job started")
-	ctx, cancel := context.WithCancel(context.Background())
-	go func() {
-		q.keepLease(ctx, j)
-		cancel()
-	}()
-	err := handle(ctx, j.Value)
-	cancel()
-	if err != nil {
-		log.Printf("job failed: %v", err)
-		q.send(context.Background(), "nack", j, fields{"reason": fmt.Sprintf("%.1024s", err)})
-		return
-	}
-	q.send(context.Background(), "ack", j, fields{})
-}
-
-func (q queue) work(stop context.Context) error {
-	// The poll is short and is never interrupted, because its response may already hold a leased job.
-	query := url.Values{"limit": {"1"}, "wait_ms": {"1000"}, "lease_ms": {fmt.Sprint(lease.Milliseconds())}, "encoding": {"b64"}}
-	for stop.Err() == nil {
-		var received struct {
-			Messages []job `json:"messages"`
-		}
-		if err := q.client.Post(stop, q.path+"/receive", query, nil, &received); err != nil {
-			var failure *ayder.Error
-			if !errors.As(err, &failure) || !failure.Temporary() {
-				return err
-			}
-			log.Printf("receive: %v", err)
-			ayder.Pause(stop, failure.RetryAfter)
-			continue
-		}
-		for _, j := range received.Messages {
-			if stop.Err() == nil {
-				q.run(j)
-			} else {
-				q.send(context.Background(), "release", j, fields{})
-			}
-		}
-	}
+	fmt.Println(j.Value)
 	return nil
 }
 
-func milliseconds(name, fallback string) time.Duration {
-	duration, err := time.ParseDuration(ayder.Getenv(name, fallback) + "ms")
-	if err != nil {
-		log.Fatalf("%s: %v", name, err)
+var (
+	nodes  = strings.Split(getenv("AYDER_URL", "http://127.0.0.1:1109"), ",")
+	client = http.Client{
+		Timeout: 10 * time.Second,
+		// net/http would drop the token if it followed a redirect.
+		CheckRedirect: func(*http.Request, []*http.Request) error { return http.ErrUseLastResponse },
 	}
-	return duration
+)
+
+func getenv(name, fallback string) string {
+	if value := os.Getenv(name); value != "" {
+		return value
+	}
+	return fallback
+}
+
+func send(url string, body []byte) (status int, answer []byte, err error) {
+	request, err := http.NewRequest("POST", url, bytes.NewReader(body))
+	if err != nil {
+		log.Fatal(err)
+	}
+	request.Header.Set("Authorization", "Bearer "+getenv("AYDER_TOKEN", "dev"))
+	response, err := client.Do(request)
+	if err != nil {
+		return 0, nil, err
+	}
+	defer response.Body.Close()
+	answer, err = io.ReadAll(response.Body)
+	return response.StatusCode, answer, err
+}
+
+// post tries the nodes in turn until one answers. It returns false if this worker no longer holds the jobs.
+func post(action string, body []byte) ([]byte, bool) {
+	for {
+		status, answer, err := send(nodes[0]+"/broker/queue/"+os.Args[1]+"/"+os.Args[2]+"/"+action, body)
+		switch {
+		case err != nil:
+			log.Print(err)
+		case status == 200 || status == 409:
+			return answer, status == 200
+		case status >= 400 && status < 500 && status != 408 && status != 429:
+			log.Fatalf("%s", answer)
+		default:
+			log.Printf("%s %d %s", nodes[0], status, answer)
+		}
+		nodes = append(nodes[1:], nodes[0])
+		time.Sleep(500 * time.Millisecond)
+	}
+}
+
+func report(outcome string, jobs ...job) bool {
+	var receipts []string
+	for _, j := range jobs {
+		receipts = append(receipts, j.Receipt)
+	}
+	body, _ := json.Marshal(map[string][]string{"receipts": receipts})
+	_, ok := post(outcome, body)
+	return ok
+}
+
+// run returns whether the job is now acknowledged.
+func run(j job) bool {
+	if err := handle(j); err != nil {
+		log.Print(err)
+		report("nack", j)
+		return false
+	}
+	return report("ack", j)
 }
 
 func main() {
 	if len(os.Args) != 3 {
 		log.Fatal("usage: worker TOPIC GROUP")
 	}
-	stop, restoreSignals := signal.NotifyContext(context.Background(), os.Interrupt, syscall.SIGTERM)
-	go func() {
-		<-stop.Done()
-		restoreSignals() // a second signal ends the process at once
-	}()
-	path := "/broker/queue/" + url.PathEscape(os.Args[1]) + "/" + url.PathEscape(os.Args[2])
-	if err := (queue{ayder.NewClient(), path}).work(stop); err != nil {
-		log.Fatalf("receive: %v", err)
+	name := make([]byte, 16)
+	rand.Read(name)
+	for {
+		var received struct{ Messages []job }
+		answer, _ := post(fmt.Sprintf("receive?worker=%x", name), nil)
+		if err := json.Unmarshal(answer, &received); err != nil {
+			log.Fatal(err)
+		}
+		if len(received.Messages) == 0 {
+			time.Sleep(500 * time.Millisecond)
+		}
+		for i, j := range received.Messages {
+			if !run(j) {
+				if rest := received.Messages[i+1:]; len(rest) > 0 { // they must not overtake the job that failed
+					report("release", rest...)
+				}
+				break
+			}
+		}
 	}
 }

@@ -24,6 +24,7 @@ from tests.system.javascript.programs import HERE, LIMIT_S, installed, run
 
 pytestmark = pytest.mark.slow
 EXAMPLES = ROOT / "examples"
+only_node = pytest.mark.parametrize("commands", ["node"], indirect=True)
 
 
 @pytest.fixture(scope="module")
@@ -70,15 +71,16 @@ def topic(cluster):
 
 @pytest.fixture(scope="module", params=["node", "go"])
 def commands(request, tmp_path_factory):
-    """The commands that start one language's producer and worker."""
-    tool, source = installed(request.param), EXAMPLES / request.param
+    """The commands that start one language's producer, and Node's worker. ``test_plain_workers.py`` runs the worker in Go."""
+    node = {name: [installed("node"), EXAMPLES / "node" / f"{name}.mjs"] for name in ("producer", "worker")}
     if request.param == "node":
-        return {name: [tool, source / f"{name}.mjs"] for name in ("producer", "worker")}
+        return node
+    tool, source = installed("go"), EXAMPLES / "go"
     built = tmp_path_factory.mktemp("go")
     assert run("gofmt", "-d", source) == ""
     run(tool, "vet", "./...", cwd=source)
-    run(tool, "build", "-buildvcs=false", "-o", built, "./...", cwd=source)
-    return {name: [built / name] for name in ("producer", "worker")}
+    run(tool, "build", "-buildvcs=false", "-o", built, "./producer", cwd=source)
+    return node | {"producer": [built / "producer"]}
 
 
 @pytest.fixture
@@ -155,6 +157,7 @@ def test_a_permanent_error_ends_the_programs(start, topic):
     assert producer.returncode == worker.returncode == 1
 
 
+@only_node
 def test_a_stopped_worker_finishes_its_job_and_takes_no_other(cluster, start, topic):
     output(start("producer", topic), b"tea")
     worker = start("worker", topic, "g", WORK_MS="2000")
@@ -166,6 +169,7 @@ def test_a_stopped_worker_finishes_its_job_and_takes_no_other(cluster, start, to
     assert [(job["preview"], job["attempt"]) for job in jobs] == [("milk", 0)]
 
 
+@only_node
 def test_a_lease_is_extended_through_a_failover_and_losing_it_cancels_the_job(cluster, start, topic):
     output(start("producer", topic), b"tea")
     worker = start("worker", topic, "g", LEASE_MS="1500", WORK_MS="3600000")
@@ -183,6 +187,7 @@ def test_a_lease_is_extended_through_a_failover_and_losing_it_cancels_the_job(cl
     assert output(worker) == b""
 
 
+@only_node
 def test_a_failed_job_is_nacked_and_a_worker_can_stop_without_a_cluster(cluster, start, topic):
     output(start("producer", topic), b"\n")
     call(cluster, "PUT", f"/broker/queue/{topic}/g", b'{"backoff_ms":[3600000]}')

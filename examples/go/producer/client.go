@@ -1,5 +1,4 @@
-// Package ayder sends requests to an ayder node or cluster, with retries.
-package ayder
+package main
 
 import (
 	"bytes"
@@ -40,7 +39,7 @@ func (e *Error) Temporary() bool {
 	return e.Status < 400 || e.Status == 408 || e.Status == 429 || e.Status >= 500
 }
 
-// A Client is safe for concurrent use.
+// A Client sends requests to an ayder node or cluster, with retries. It is safe for concurrent use.
 type Client struct {
 	nodes   []string
 	token   string
@@ -51,8 +50,8 @@ type Client struct {
 // NewClient returns a client for the nodes in AYDER_URL, with the token in AYDER_TOKEN.
 func NewClient() *Client {
 	return &Client{
-		nodes: strings.Split(Getenv("AYDER_URL", "http://127.0.0.1:1109"), ","),
-		token: Getenv("AYDER_TOKEN", "dev"),
+		nodes: strings.Split(getenv("AYDER_URL", "http://127.0.0.1:1109"), ","),
+		token: getenv("AYDER_TOKEN", "dev"),
 		http: http.Client{
 			Timeout:       attemptTimeout,
 			CheckRedirect: func(*http.Request, []*http.Request) error { return http.ErrUseLastResponse },
@@ -87,7 +86,7 @@ func (c *Client) Post(ctx context.Context, path string, query url.Values, body [
 			return failure
 		}
 		c.current.Store((node + 1) % int32(len(c.nodes)))
-		if !Pause(ctx, delay) {
+		if !pause(ctx, delay) {
 			return failure
 		}
 		if backoff < time.Second {
@@ -118,8 +117,8 @@ func (c *Client) attempt(request *http.Request, result any) *Error {
 	return failure
 }
 
-// Pause sleeps, and returns false if ctx was cancelled first.
-func Pause(ctx context.Context, duration time.Duration) bool {
+// pause sleeps, and returns false if ctx was cancelled first.
+func pause(ctx context.Context, duration time.Duration) bool {
 	timer := time.NewTimer(duration)
 	defer timer.Stop()
 	select {
@@ -129,8 +128,8 @@ func Pause(ctx context.Context, duration time.Duration) bool {
 	return ctx.Err() == nil
 }
 
-// Getenv returns an environment variable, or fallback if it is empty.
-func Getenv(name, fallback string) string {
+// getenv returns an environment variable, or fallback if it is empty.
+func getenv(name, fallback string) string {
 	if value := os.Getenv(name); value != "" {
 		return value
 	}
