@@ -14,7 +14,7 @@ pytestmark = pytest.mark.slow
 def test_the_programs_of_the_guide_run_in_order(url, tmp_path):
     guide = text_of("guides/node-and-go.md")
     programs = re.findall(r"```js\n(.*?)```\n```text\n(.*?)```", guide, re.DOTALL)
-    assert len(programs) == guide.count("```js\n") == 8
+    assert len(programs) == guide.count("```js\n") == 7
     (tmp_path / "package.json").write_text("{}")
     run("npm", "install", "--offline", "--no-audit", ROOT, cwd=tmp_path)
     for code, shown in programs:
