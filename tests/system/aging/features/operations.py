@@ -10,6 +10,7 @@ from prometheus_client.parser import text_string_to_metric_families
 from ayder.archive.bucket import INCOMPLETE_SUFFIX
 from ayder.archive.catalog import snapshots_of
 from ayder.client import NotFound
+from ayder.model.commands import NEWEST_LEVEL
 from ayder.node.offline.point_in_time import restore_from_archive
 from ayder.node.offline.restore import restore
 from tests.support.hung_disks import hung_disk
@@ -76,7 +77,7 @@ class Maintenance(Feature):
             families = list(text_string_to_metric_families((await self.call("GET", path, node=node)).body.decode()))
             negative = [one for family in families for one in family.samples if one.value < 0 and "clock" not in one.name]
             assert families and not negative, negative
-        assert (await self.api("POST", "/admin/feature-level/raise"))["previous_level"] == 9, "the cluster was new"
+        assert (await self.api("POST", "/admin/feature-level/raise"))["previous_level"] == NEWEST_LEVEL, "the cluster was new"
         assert "/health" in (await self.call("GET", "/openapi.json", node=node)).json()["paths"]
         assert 300 < (await self.app.request("GET", "/console", node=node)).status < 400
         for warning in (await self.call("GET", "/ready", node=node)).json()["warnings"]:
