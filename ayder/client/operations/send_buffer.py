@@ -25,7 +25,7 @@ from ayder.client.operations.batch_sizes import MIN_BYTES, BatchSizer
 from ayder.client.operations.batches import batch_call
 from ayder.client.operations.senders import Entry, Senders, State
 from ayder.client.records import Message
-from ayder.client.requests.buffered_sends import Sends
+from ayder.client.requests.buffered_sends import Sends, own_sends
 from ayder.client.requests.plans import Event, Plan, StopSignal, Wait, until_stopped
 from ayder.client.requests.retry_policy import Call
 from ayder.client.requests.session import Session
@@ -109,10 +109,14 @@ class SendBuffer:
                 waiter.add(place, entry)
 
     def _raise_stop(self, entry: Entry, error: Exception) -> Plan[None]:
-        """The error lets the sender go on, so first drop the records that it has queued behind the failed one."""
+        """Raise the error of an earlier record. That lets the sender go on, so first drop the records that it has queued.
+
+        In a thread or task that a handler has started, it excuses nothing, because nobody may look at the result of a ``send``.
+        """
         queued = [each for each in self.entries.copy() if entry.waiters[0] in each.waiters[:1]]
         yield from self._wait_until(lambda: not queued or queued[-1].is_done)
-        self.senders.take_own_error()
+        if entry.waiters[0].handler in (None, own_sends()):
+            self.senders.take_own_error()
         raise error.with_traceback(None)
 
     def _store_now(self, entry: Entry, sender: Sends) -> Plan[None]:

@@ -6,7 +6,6 @@ share a request too. If that output fails, the job is nacked in its turn.
 
 from __future__ import annotations
 
-import logging
 import math
 from collections.abc import Callable, Sequence
 from itertools import takewhile
@@ -27,8 +26,6 @@ from ayder.client.workers.lease_requests import (
 
 ACK_DELAY_S = 0.05
 """Maximum time, in seconds, for which a ``Worker`` holds an acknowledgement back."""
-
-logger = logging.getLogger("ayder.client")
 
 
 class FinishedJob(Protocol):

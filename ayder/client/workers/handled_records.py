@@ -29,6 +29,11 @@ class LostCall(NamedTuple):
     """Empty for a call without records, such as one of ``on_rebalance``. ``None`` if the call has failed anyway."""
     error: Exception
 
+    @property
+    def is_retried(self) -> bool:
+        """Whether a consumer with retries goes on. It has none for a call without records."""
+        return self.records is None or bool(self.records)
+
 
 class HandledRecords(Generic[R]):
     """The handled records of one turn. The loop adds them while it holds ``lock``, and the supervisor commits them."""
@@ -58,7 +63,6 @@ class HandledRecords(Generic[R]):
     def end_call(self, records: Sequence[R] | None) -> None:
         """Note the end of the running call, with ``None`` if it has failed."""
         output = self.output
-        output.close()
         if output.has_sent:
             self._outputs.append(output)
             self._records.append(records)

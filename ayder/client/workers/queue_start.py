@@ -10,7 +10,7 @@ soon as it can. Otherwise a restart before the first acknowledgement would find 
 from __future__ import annotations
 
 from ayder.client.errors import Conflict
-from ayder.client.reading import group_start_call, is_several, topic_start_call
+from ayder.client.reading import group_start_call, topic_start_call
 from ayder.client.requests.following import Following
 from ayder.client.requests.plans import Plan
 
@@ -24,17 +24,6 @@ class QueueStart:
         self._group = group
         self._has_asked = False
         self._has_commit = False
-
-    @classmethod
-    def of(cls, start: object, following: Following, topic: str, group: str) -> QueueStart | None:
-        """Check a worker's ``start`` argument, and return ``None`` if it needs no request."""
-        if start == "earliest":
-            return None
-        if start != "latest":
-            raise ValueError(f'start must be "earliest" or "latest", not {start!r}; to move a queue, use its group\'s seek()')
-        if is_several(topic):
-            raise ValueError(f"a queue has a single topic, but {topic!r} can match several")
-        return cls(following, topic, group)
 
     def take_position(self) -> Plan[None]:
         if self._has_asked:
