@@ -96,7 +96,7 @@ def test_a_job_whose_process_does_not_start(tasks, report, monkeypatch):
         if failures:
             raise failures.pop()
 
-    monkeypatch.setattr("ayder.client.tasks.worker.TaskPool.start_timeout", start)
+    monkeypatch.setattr("ayder.client.tasks.worker.TaskPool.begin_call", start)
     report.enqueue()
     assert counted(tasks) == {"postponed no_process": 1, "succeeded": 1}
 

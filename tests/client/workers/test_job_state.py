@@ -136,7 +136,7 @@ class Trial:
         assert not delivery.behaviour, "a delivery has started twice"
         is_quick = self.random.random() < 0.88
         delivery.behaviour = "return" if is_quick else self.random.choice([name for name in EARNED if name])
-        self.pool.start_timeout(attempt)
+        self.pool.begin_call(attempt)
         if not is_quick:
             yield from self.take_time(delivery)
         try:
