@@ -43,6 +43,7 @@ COMMAND_HASHES = {
     "set-job-retention": "0a6ae7f580cba805",
     "set-queue-filter": "02921528775b9c82",
     "set-queue-limits": "aa324a48624299b8",
+    "set-queue-pattern-filter": "3493d79d93783e22",
     "set-retention-partition": "4c5b13dbc44b215e",
     "set-retention": "f62db858ba43036e",
     "set-stream-state": "35bf8a643ee0373e",
