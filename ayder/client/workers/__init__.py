@@ -5,6 +5,7 @@ Read ``job_state.py`` first. It has the states of a job, by which ``lease_keeper
 ``job_source.py`` serves ``Queue.jobs``, and ``handler_processes.py`` calls handlers in child processes. The public classes are in
 ``client/queues.py``, and ``client/worker_job.py`` reports a job's outcome.
 ``consumer.py`` is the counterpart of the pool for ``Group.consume``, and ``turn.py`` has its loop.
+``handled_records.py`` decides what it may commit, once its handler's output is stored.
 ``shared_consumer.py`` lets several consumers divide a group's partitions, and ``retrier.py`` lets them outlast failing records.
 
 Without child processes, the backend calls a handler in a thread or task. The loops of a blocking ``Queue.run`` are plans that
