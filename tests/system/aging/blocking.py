@@ -9,7 +9,7 @@ from functools import partial
 
 import trio
 
-from ayder.client import Client
+from ayder.client import Client, Job
 from ayder.client.requests.session import Resource
 
 _END = object()
@@ -29,7 +29,7 @@ class AsyncFacade:
                 owner.iterators.append(self)
 
     def facade(self, value):
-        return AsyncFacade(value, self.owners) if isinstance(value, Resource | Iterator) else value
+        return AsyncFacade(value, self.owners) if isinstance(value, Resource | Job | Iterator) else value
 
     def __setattr__(self, name, value):
         setattr(self.wrapped, name, value)

@@ -7,7 +7,7 @@ import pytest
 from ayder.broker.queues.dead_lettering import dead_letter_index
 from ayder.broker.queues.dead_lettering.dead_letter_index import Position
 from ayder.broker.queues.operations import redrive
-from tests.http.handlers.queues.queue_requests import QUEUE, create, finish_all, receive, values
+from tests.http.handlers.queues.queue_requests import QUEUE, collect, create, finish_all, values
 from tests.support.clocks import Clocks
 from tests.support.in_process import running
 
@@ -91,7 +91,7 @@ async def test_only_the_listed_dead_letters_are_read_and_they_move_together(verb
         assert (first["looked_at"], second["looked_at"], second["more"]) == (40, 10, False)
         assert client.node.broker.applied_index - before <= 6
         assert sorted(await newest(client, 1000) + listed) == dead[:-1]
-        assert values(await receive(client, "limit=100")) == [str(offset) for _, offset in listed if verb == "redrive"]
+        assert values(await collect(client, "limit=100")) == [str(offset) for _, offset in listed if verb == "redrive"]
 
 
 @pytest.mark.parametrize("index", ["complete", "dropped", "being rebuilt"])
