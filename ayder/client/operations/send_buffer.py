@@ -25,7 +25,7 @@ from ayder.client.operations.batch_sizes import MIN_BYTES, BatchSizer
 from ayder.client.operations.batches import batch_call
 from ayder.client.operations.senders import Entry, Senders, State
 from ayder.client.records import Message
-from ayder.client.requests.buffered_sends import Sends, own_sends
+from ayder.client.requests.buffered_sends import Sends
 from ayder.client.requests.plans import Event, Plan, StopSignal, Wait, until_stopped
 from ayder.client.requests.retry_policy import Call
 from ayder.client.requests.session import Session
@@ -115,7 +115,7 @@ class SendBuffer:
         """
         queued = [each for each in self.entries.copy() if entry.waiters[0] in each.waiters[:1]]
         yield from self._wait_until(lambda: not queued or queued[-1].is_done)
-        if entry.waiters[0].handler in (None, own_sends()):
+        if entry.waiters[0].is_at_home():
             self.senders.take_own_error()
         raise error.with_traceback(None)
 

@@ -28,6 +28,7 @@ import enum
 import math
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
+from typing import Any
 from weakref import WeakKeyDictionary
 
 from ayder.client.records import Message
@@ -60,7 +61,8 @@ class State(enum.Enum):
 class Entry:
     """A record from the call of ``send`` until it is stored or dropped."""
 
-    message: Message
+    arguments: tuple[Any, ...]
+    """The fields of its ``Message``."""
     line: bytes
     untraced_line: bytes | None = None
     """The line without the trace context, if one was added."""
@@ -72,6 +74,10 @@ class Entry:
     """Whether it may be stored only if its sender's earlier ordered records are."""
     is_done: bool = False
     """Whether it is stored or dropped, as all earlier records of the producer are."""
+
+    @property
+    def message(self) -> Message:
+        return Message(*self.arguments)
 
 
 class Senders:
