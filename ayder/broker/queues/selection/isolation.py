@@ -3,7 +3,8 @@
 When a worker dies, the node cannot tell which job was to blame, so every job of the batch loses an attempt. Two rules limit the
 size of the batches in which those jobs are redelivered:
 
-* A job on its last attempt is delivered alone. No job therefore becomes a dead letter because of another one in its batch.
+* A job on its last attempt is delivered alone. No job therefore becomes a dead letter because of another one in its batch. The
+  exception is a job's only attempt, if the worker has set a ``limit``: it would otherwise never get a batch.
 * After an expired lease, the batch has a tenth of the worker's ``limit`` for each attempt that the job has used: 100, then 10 and
   then 1, if the limit is 1,000. That finds the culprit in a few attempts. Most leases expire for other reasons, and delivering
   each job of such a batch alone would make a worker with large batches hundreds of times slower.
@@ -35,7 +36,8 @@ class Fit(NamedTuple):
 
 def first_attempt_limit(options: ReceiveOptions, settings: QueueSettings) -> int:
     """Return the size of a batch of new jobs, whose first attempt may also be their last."""
-    return 1 if options.isolates and settings.max_attempts == 1 else options.limit
+    wants_batches = options.has_own_limit and not options.prefetch
+    return 1 if options.isolates and settings.max_attempts == 1 and not wants_batches else options.limit
 
 
 def fit(batch: LeasedBatch, records: InFlightRecords, due: range, options: ReceiveOptions, settings: QueueSettings) -> Fit:

@@ -34,6 +34,8 @@ async def test_a_job_that_kills_its_worker_takes_no_other_job_with_it(clocks, se
     order = ("none", "key", "partition")[seed % 3]
     max_attempts = random.choice([1, 2, 3, 5])
     limit = random.choice(["", "&limit=3", "&limit=40", "&limit=1000"])
+    if max_attempts == 1 and limit:
+        limit += "&prefetch=1"
     acknowledges_each = random.random() < 0.5
     killers = set(map(str, random.sample(range(80), 2)))
     handled = set()
@@ -80,6 +82,13 @@ async def test_an_expired_batch_costs_a_few_requests_and_not_one_for_each_job(cl
             requests += 1
         assert not await has_jobs(client)
         assert requests <= 25
+
+
+@pytest.mark.parametrize(("query", "count"), [("", 1), ("limit=10", 10), ("limit=10&prefetch=1", 1)])
+async def test_jobs_with_one_attempt_share_a_batch_only_on_request(query, count):
+    async with running() as client:
+        await fill(client, 20, max_attempts=1, dead_letter="dead")
+        assert len(await receive(client, query)) == count
 
 
 async def test_jobs_that_must_go_alone_do_not_shorten_the_batches_of_new_ones(clocks):
