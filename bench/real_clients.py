@@ -80,8 +80,9 @@ class Release:
         self.source = source
         self.nodes = nodes
         self._backlog = 0
+        client = json.loads((source / "package.json").read_text())["exports"]["default"]
         with running(source):
-            self.environment = os.environ | {"BENCH_CLIENT": str(source / "ayder/http/javascript/ayder.js")}
+            self.environment = os.environ | {"BENCH_CLIENT": str(source / client)}
 
     @property
     def leader(self) -> Node:

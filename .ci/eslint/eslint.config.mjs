@@ -4,7 +4,7 @@ import js from "@eslint/js";
 import globals from "globals";
 
 const BROWSER_SCRIPTS = ["ayder/**/*.js", "tests/**/*.js"];
-const NODE_CLIENT = ["ayder/http/javascript/ayder.js", "ayder/http/javascript/client/*.js"];
+const NODE_CLIENT = ["ayder/javascript/ayder.js", "ayder/javascript/client/*.js"];
 
 export default [
   { ignores: ["build/", "dist/", "examples/node/generated/build/", "**/site-packages/"] },

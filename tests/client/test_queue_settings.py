@@ -41,7 +41,7 @@ def stored(ayder, topic, field):
 
 
 def source_between(path, start, end):
-    text = (ROOT / "ayder" / "http" / path).read_text(encoding="utf-8")
+    text = (ROOT / "ayder" / path).read_text(encoding="utf-8")
     assert text.count(start) == 1, f"cannot find the queue settings in {path}"
     return text.partition(start)[2].partition(end)[0]
 
@@ -73,7 +73,7 @@ def test_the_command_line_sets_it(ayder, ayder_node, tmp_path, monkeypatch, acti
 
 @each_field
 def test_the_javascript_client_declares_and_sends_it(field):
-    option = setting_of(field, "work() in http/javascript/client/client.js").javascript
+    option = setting_of(field, "work() in javascript/client/client.js").javascript
     sent = source_between("javascript/client/client.js", "const settings = {", "};").split(",")
     assert (field if option == field else f"{field}: {option}") in [entry.strip() for entry in sent]
     assert f"  {option}?: " in source_between("javascript/ayder.d.ts", "interface WorkOptions", "\n}")
@@ -81,5 +81,5 @@ def test_the_javascript_client_declares_and_sends_it(field):
 
 @each_field
 def test_the_console_saves_it(field):
-    saved = source_between("console/queue_settings.js", "function settingsForm(", "\n  };")
-    assert field in re.findall(r"^    (\w+):", saved, re.MULTILINE), f"add {field} to http/console/queue_settings.js"
+    saved = source_between("console/queues/queue_settings.js", "function settingsForm(", "\n  };")
+    assert field in re.findall(r"^    (\w+):", saved, re.MULTILINE), f"add {field} to console/queues/queue_settings.js"

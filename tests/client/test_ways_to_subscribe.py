@@ -24,7 +24,7 @@ HEADING, _, *ROWS = [
 ]
 NONE = "None: "
 COMMON_FLAGS = {"--context", "--curl", "--help", "--output", "--quiet", "--server", "--timeout", "--token-file"}
-CLIENT_JS = "ayder/http/javascript/client/client.js"
+CLIENT_JS = "ayder/javascript/client/client.js"
 
 
 @cache
@@ -51,7 +51,7 @@ def python_options(method):
 
 
 def javascript_options(method):
-    declarations = text_of("ayder/http/javascript/ayder.d.ts")
+    declarations = text_of("ayder/javascript/ayder.d.ts")
     interface = re.search(rf"^  {method.removesuffix('()')}\(.*?options\?: (\w+)", declarations, re.MULTILINE | re.DOTALL)[1]
     names = set()
     while interface:

@@ -87,7 +87,7 @@ def test_the_sdist_builds_the_same_wheel(packages: Path, tmp_path: Path) -> None
     names = names_in(wheel)
     assert names == names_in(tmp_path / wheel.name)
     assert {
-        "ayder/http/console/index.html",
+        "ayder/console/index.html",
         "ayder/manual/docs/guides/kv-store.md",
         "ayder/manual/examples/01-produce.sh",
     } <= names

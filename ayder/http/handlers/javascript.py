@@ -11,7 +11,7 @@ from ayder.http.handlers.shared.static_files import ANY_ORIGIN, StaticFile
 from ayder.http.messages import HandlerResult, Request
 from ayder.http.router import Route
 
-_DIRECTORY: Final = Path(__file__).parents[1] / "javascript"
+_DIRECTORY: Final = Path(__file__).parents[2] / "javascript"
 _SUBSCRIBE: Final = StaticFile.read(_DIRECTORY / "subscribe.js", (ANY_ORIGIN,))
 _CLIENT: Final = StaticFile.of(bundle(_DIRECTORY / "ayder.js").encode(), ".js", (ANY_ORIGIN,))
 

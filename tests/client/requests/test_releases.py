@@ -60,5 +60,5 @@ def test_a_node_names_its_release(ayder):
 
 
 def test_the_javascript_client_knows_its_release():
-    source = (ROOT / "ayder/http/javascript/client/retry_policy.js").read_text()
+    source = (ROOT / "ayder/javascript/client/retry_policy.js").read_text()
     assert re.findall(r'^const RELEASE = "(.*)";$', source, re.MULTILINE) == [__version__]

@@ -63,7 +63,7 @@ def join(left, right):
 
 PUBLIC = {
     "GET /subscribe.js", "GET /ayder.js", "GET /health", "GET /ready", "GET /metrics", "GET /metrics_ha", "GET /metrics/history",
-    "GET /openapi.json", "GET /console", "GET /console/{file}", "POST /hooks/{name}", "POST /hooks/{name}/{secret}",
+    "GET /openapi.json", "GET /console", "GET /console/{file*}", "POST /hooks/{name}", "POST /hooks/{name}/{secret}",
 }  # fmt: skip
 SQS = {"POST /", "POST /123456789012/{queue}", "GET /123456789012/{queue}"}
 CLUSTER = {

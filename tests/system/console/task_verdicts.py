@@ -9,8 +9,8 @@ from ayder.cli.main import main
 
 READ_VERDICT = """
 (async (application) => {
-  const { listApplications, readStatus } = await import("./task_status.js");
-  const { findingList } = await import("./task_findings.js");
+  const { listApplications, readStatus } = await import("./tasks/task_status.js");
+  const { findingList } = await import("./tasks/task_findings.js");
   const status = await readStatus((await listApplications()).find(({ name }) => name === application), null);
   return {
     problems: status.problems.map(({ kind, queue, task }) => [kind, queue?.name ?? null, task?.name ?? null]),

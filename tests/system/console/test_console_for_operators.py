@@ -57,14 +57,14 @@ def test_an_unreachable_node_is_reported_on_every_page(browser: Browser, tmp_pat
 def test_charts_start_with_the_nodes_history(browser: Browser, node: Node) -> None:
     sign_in(browser, node)
     kept = """(async () => {
-      const { fetchHistory } = await import("./api.js");
+      const { fetchHistory } = await import("./shared/api.js");
       return (await fetchHistory(new AbortController().signal)).figures.time_ms.length;
     })()"""
     browser.until(f"{kept}.then((intervals) => intervals > 1)")
     browser.open(node.url + "/console/")
     browser.until("!!document.querySelector('nav')")
     points = browser.evaluate("""(async () => {
-      const { Monitor } = await import("./metrics.js");
+      const { Monitor } = await import("./cluster/metrics.js");
       const [monitor, leave] = [new Monitor(), new AbortController()];
       const first = new Promise((resolve) => monitor.addEventListener("reading", () => monitor.history.length > 1 && resolve()));
       monitor.run(leave.signal).catch(() => {});

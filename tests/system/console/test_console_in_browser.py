@@ -269,7 +269,7 @@ def test_a_followers_console_can_write_and_transfer_leadership(browser: Browser,
 def test_rates_and_quantiles_match_prometheus(browser: Browser, node: Node) -> None:
     sign_in(browser, node)
     computed = browser.evaluate("""(async () => {
-      const { Reading } = await import("./metrics.js");
+      const { Reading } = await import("./cluster/metrics.js");
       const text = (a, b, fast, slow) => `# HELP x y
     x_total{topic="a\\\\"}"} ${a}
     x_total{topic="b"} ${b}
@@ -290,8 +290,8 @@ def test_rates_and_quantiles_match_prometheus(browser: Browser, node: Node) -> N
 def test_polling_reports_errors_and_ends_at_one_that_is_permanent(browser: Browser, node: Node) -> None:
     sign_in(browser, node)
     result = browser.evaluate("""(async () => {
-      const { ApiError } = await import("./api.js");
-      const { onPollingChange, poll, pollingProblems } = await import("./polling.js");
+      const { ApiError } = await import("./shared/api.js");
+      const { onPollingChange, poll, pollingProblems } = await import("./shared/polling.js");
       const [leave, reports] = [new AbortController(), []];
       const answers = [null, 503, 0, 404, null, null, 403, 500];
       await new Promise((resolve) => {
@@ -315,7 +315,7 @@ def test_polling_reports_errors_and_ends_at_one_that_is_permanent(browser: Brows
 def test_polling_pauses_while_the_tab_is_hidden(browser: Browser, node: Node) -> None:
     sign_in(browser, node)
     steps_while_hidden = browser.evaluate("""(async () => {
-      const { repeat } = await import("./polling.js");
+      const { repeat } = await import("./shared/polling.js");
       const turn = () => new Promise((resolve) => setTimeout(resolve));
       let [hidden, steps] = [true, 0];
       Object.defineProperty(document, "hidden", { get: () => hidden });

@@ -120,7 +120,7 @@ def test_a_search_counts_all_scanned_records_and_a_time_is_the_one_shown(user, b
 
 
 def test_one_slow_response_does_not_delay_the_next_refresh_for_long(user, browser):
-    pause_ms = browser.evaluate("""import("./polling.js").then(({ repeat }) => new Promise((resolve) => {
+    pause_ms = browser.evaluate("""import("./shared/polling.js").then(({ repeat }) => new Promise((resolve) => {
       const times = [0, 10_000];
       performance.now = () => times.shift();
       window.setTimeout = (_callback, delay) => resolve(delay);

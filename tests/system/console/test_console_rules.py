@@ -3,12 +3,10 @@
 import json
 import re
 import urllib.parse
-from importlib import resources
+from pathlib import Path
 
 import pytest
 
-from ayder.http import console
-from ayder.http.handlers.admin.console import FILES
 from tests.system.console.chromium import CHROMIUM
 from tests.system.console.inventory import BIG, CLUSTER_BUTTON, CONTROLS, EVERYTHING, PAGES, READING_BUTTONS, STATIC_PAGES, TEXT
 from tests.system.console.user import User
@@ -19,7 +17,7 @@ pytestmark = [
     pytest.mark.xdist_group("console rules"),
     pytest.mark.skipif(CHROMIUM is None, reason="no chromium on the path"),
 ]
-SCRIPTS = {name: (resources.files(console) / name).read_text() for name in FILES if name.endswith(".js")}
+SCRIPTS = {path.name: path.read_text() for path in (Path(__file__).parents[3] / "ayder" / "console").rglob("*.js")}
 
 
 @pytest.fixture

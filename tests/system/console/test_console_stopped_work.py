@@ -212,7 +212,7 @@ def test_both_name_exactly_the_runs_that_have_lost_results(browser, node, app, o
     share_clock(browser, node)
     jobs = app.client.api("GET", f"{app.queue.path}/jobs", parameters={"state": "dead"}).json()["jobs"]
     call = f"refusals.findRefused({json.dumps(app.queue.path.split('/')[1:])}, {json.dumps(jobs)})"
-    in_console = browser.evaluate(f"import('./task_refusals.js').then((refusals) => {call})")
+    in_console = browser.evaluate(f"import('./tasks/task_refusals.js').then((refusals) => {call})")
     assert [f"default:0:{job['offset']}" for job in in_console["expired"]] == expired
     assert json.loads(command("redrive", "--skip-expired", "-o", "json")[1]) == {"redriven": 5, "expired": expired}
 

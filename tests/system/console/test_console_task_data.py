@@ -23,7 +23,7 @@ pytestmark = [
 ]
 MARKUP = "<b>bold</b>"
 READ_STATISTICS = """
-import("./task_statistics.js").then(async ({ readStatistics, percentile }) => {
+import("./tasks/task_statistics.js").then(async ({ readStatistics, percentile }) => {
   const { tasks, workers, lastRuns } = await readStatistics("compared");
   const all = (histogram) => Array.from({ length: 100 }, (_, at) => percentile(histogram, at + 1));
   const figures = [...tasks].map(([name, task]) => [name, { ...task, duration: all(task.duration), wait: all(task.wait) }]);
@@ -101,7 +101,7 @@ def test_the_console_and_python_compute_the_same_figures(browser, node, deploy, 
     assert workers == {name: worker._asdict() for name, worker in expected.workers.items()}
     assert last_runs == {name: run._asdict() for name, run in expected.last_runs.items()}
 
-    hours = browser.evaluate("import('./task_statistics.js').then(async (read) => (await read.readStatistics('compared')).hours)")
+    hours = browser.evaluate("import('./tasks/task_statistics.js').then((read) => read.readStatistics('compared'))")["hours"]
     assert len({hour["start"] // HOUR_MS for hour in hours}) == len(hours)
     assert sum(hour["dead"] for hour in hours) == sum(task.outcomes["dead"] for task in expected.tasks.values())
 
@@ -125,7 +125,7 @@ def test_the_console_and_python_recognise_the_same_queues(browser, node, deploy)
 
     sign_in(browser, node)
     each = f"{json.dumps(queues)}.map((queue) => store.recognise(queue).then(store.taskQueue))"
-    found = browser.evaluate(f"import('./task_store.js').then((store) => Promise.all({each}))")
+    found = browser.evaluate(f"import('./tasks/task_store.js').then((store) => Promise.all({each}))")
     names = [name and (name["application"], name["name"]) for name in found]
     assert names == [task_queue_name(tasks.client, queue) for queue in queues]
 
@@ -133,8 +133,8 @@ def test_the_console_and_python_recognise_the_same_queues(browser, node, deploy)
 def test_the_console_finds_the_keys_of_a_workflow_with_an_id_of_any_length(browser, node):
     ids = [character * length for character in "aé😀" for length in range(129)]
     sign_in(browser, node)
-    prefixes = browser.evaluate(f"import('./task_store.js').then(({{ stepsPrefix }}) => {json.dumps(ids)}.map(stepsPrefix))")
-    assert prefixes == [steps_prefix(text) for text in ids]
+    found = browser.evaluate(f"import('./tasks/task_store.js').then(({{ stepsPrefix }}) => {json.dumps(ids)}.map(stepsPrefix))")
+    assert found == [steps_prefix(text) for text in ids]
 
 
 @pytest.mark.parametrize("kind", ["periodic", "plain"])

@@ -93,7 +93,7 @@ def test_both_count_the_same_occurrences_during_a_run(browser, node):
         jobs = [run | change for change in changes]
         assert periodic_runs.current_run(None, schedule, jobs)["occurrences_since"] == expected
         call = f"samples.currentRuns({json.dumps(jobs)}, [{json.dumps(schedule)}])"
-        assert browser.evaluate(f"import('./task_samples.js').then((samples) => {call})")[0]["occurrences"] == expected
+        assert browser.evaluate(f"import('./tasks/task_samples.js').then((samples) => {call})")[0]["occurrences"] == expected
 
 
 def test_both_show_the_backlog_and_the_jobs_that_did_not_run(browser, node, app, command, screenshot):

@@ -172,7 +172,7 @@ def test_edits_keep_each_untouched_line_ending(user, browser):
         kept_apart = ["\r\n" if items[at : at + 2] == ["\r", "\n"] else item for at, item in enumerate(items)]
         expected.append("".join(kept_apart))
     browser.evaluate(f"window.cases = {json.dumps(cases)}")
-    results = browser.evaluate("""import("./edited_text.js").then(({ EditedText }) => cases.map(([text, edits]) => {
+    results = browser.evaluate("""import("./shared/edited_text.js").then(({ EditedText }) => cases.map(([text, edits]) => {
       const edited = new EditedText(text);
       for (const edit of edits) edited.update(...edit);
       return edited.toString();

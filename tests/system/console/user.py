@@ -77,7 +77,7 @@ class User:
 
     def refresh(self):
         """Spare the wait for the next poll."""
-        self.browser.evaluate("import('./polling.js').then((polling) => polling.refreshNow())")
+        self.browser.evaluate("import('./shared/polling.js').then((polling) => polling.refreshNow())")
 
     def approach(self, control):
         """Prepare a control, and open its page and its form. Return it with the name filled in."""

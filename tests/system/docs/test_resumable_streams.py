@@ -26,7 +26,7 @@ def test_the_page_shows_a_whole_run_then_its_rest_and_then_that_it_has_expired(t
     functions = {}
     exec(next(block.code for block in examples(GUIDE) if block.code.startswith("# runs.py")), functions)
     (script,) = re.findall(r"(?s)```js\n(.*?)```", GUIDE)
-    shutil.copy(ROOT / "ayder/http/javascript/subscribe.js", tmp_path / "subscribe.mjs")
+    shutil.copy(ROOT / "ayder/javascript/subscribe.js", tmp_path / "subscribe.mjs")
     script = script.replace("https://events.example.com/subscribe.js", "./subscribe.mjs")
 
     with Server(tmp_path / "node") as server, Client(url := server.start(), token="dev") as ayder:

@@ -160,7 +160,7 @@ class Scene:
 
     def javascript(self, code):
         """Run code that has the client ``ayder``, and return its output."""
-        module = (ROOT / "ayder/http/javascript/ayder.js").as_uri()
+        module = (ROOT / "ayder/javascript/ayder.js").as_uri()
         start = (
             f"const ayder = (await import('{module}')).connect({{urls: ['{self.url}'], token: 'dev', onWarning: console.error}});"
         )

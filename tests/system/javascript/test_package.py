@@ -23,7 +23,7 @@ def test_the_package_has_the_version_of_the_release_and_no_dependencies():
 
 
 def test_the_modules_have_no_top_level_name_in_common(tmp_path):
-    (tmp_path / "ayder.mjs").write_text(bundle(ROOT / "ayder/http/javascript/ayder.js"))
+    (tmp_path / "ayder.mjs").write_text(bundle(ROOT / "ayder/javascript/ayder.js"))
     program = "console.log(Object.keys(await import('./ayder.mjs')).join())"
     assert run("node", "--input-type=module", "--eval", program, cwd=tmp_path) == "AyderError,PermanentError,connect\n"
 
@@ -54,5 +54,5 @@ def test_the_types_fit_the_code_and_need_no_other_package(tmp_path):
     shutil.copy(HERE / "usage.ts", tmp_path)
     run("node", *tsc, "--strict", "--typeRoots", "none", "usage.ts", cwd=tmp_path)
 
-    source = shutil.copytree(tmp_path / "node_modules" / "ayder" / "ayder" / "http" / "javascript", tmp_path / "source")
+    source = shutil.copytree(tmp_path / "node_modules" / "ayder" / "ayder" / "javascript", tmp_path / "source")
     run("node", *tsc, "--checkJs", "--skipLibCheck", "--lib", "esnext", source / "ayder.js", cwd=tmp_path)

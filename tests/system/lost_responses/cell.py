@@ -128,7 +128,7 @@ class Cell:
         """Run JavaScript that can use ``assert``, ``bus``, ``name``, and the controller ``stop`` with its ``signal``."""
         prelude = f"""
             import assert from "node:assert/strict";
-            import {{ connect, PermanentError }} from "{(ROOT / "ayder/http/javascript/ayder.js").as_uri()}";
+            import {{ connect, PermanentError }} from "{(ROOT / "ayder/javascript/ayder.js").as_uri()}";
             const bus = connect();
             const name = "{self.name}";
             const stop = new AbortController();

@@ -252,7 +252,7 @@ def test_the_client_and_the_node_agree_on_which_paths_are_administrative(node):
     routes = [route for route in table() if not route.read_only and not route.template.startswith(("/admin", "/ha"))]
     cases = [(route.method, re.sub(r"\{.*?\}", "none", route.template), is_administrative(route)) for route in routes]
     source = f"""
-        const {{ classify }} = await import("{(ROOT / "ayder/http/javascript/client/raw_requests.js").as_uri()}");
+        const {{ classify }} = await import("{(ROOT / "ayder/javascript/client/raw_requests.js").as_uri()}");
         for (const [method, path, expected] of {json.dumps(cases)}) {{
           assert.equal(Boolean(classify(method, path, {{ reset: true }}).isAdministrative), expected, method + " " + path);
         }}

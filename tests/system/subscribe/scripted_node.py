@@ -7,9 +7,9 @@ from pathlib import Path
 
 import attrs
 
-import ayder.http
+import ayder
 
-MODULE = Path(ayder.http.__file__).parent / "javascript" / "subscribe.js"
+MODULE = Path(ayder.__file__).parent / "javascript" / "subscribe.js"
 
 
 @attrs.frozen

@@ -18,7 +18,7 @@ from ayder.http.messages import HandlerResult, Request, Response
 from ayder.http.router import Route
 from ayder.model.errors import AyderError, ErrorCode
 
-_DIRECTORY: Final = Path(__file__).parents[2] / "console"
+_DIRECTORY: Final = Path(__file__).parents[3] / "console"
 _POLICY: Final = (
     b"default-src 'none'; script-src 'self'; style-src 'self'; img-src 'self'; connect-src 'self'; base-uri 'none'; "
     b"form-action 'none'; frame-ancestors 'none'; require-trusted-types-for 'script'; trusted-types 'none'"
@@ -26,7 +26,9 @@ _POLICY: Final = (
 _PAGE: Final = "index.html"
 _HEADERS: Final = ((b"content-security-policy", _POLICY), (b"referrer-policy", b"no-referrer"))
 FILES: Final = {
-    path.name: StaticFile.read(path, _HEADERS) for path in sorted(_DIRECTORY.iterdir()) if path.suffix in CONTENT_TYPES
+    path.relative_to(_DIRECTORY).as_posix(): StaticFile.read(path, _HEADERS)
+    for path in sorted(_DIRECTORY.rglob("*"))
+    if path.suffix in CONTENT_TYPES
 }
 
 
@@ -63,7 +65,7 @@ ROUTES = (
     ),
     Route(
         "GET",
-        "/console/{file}",
+        "/console/{file*}",
         console_file,
         None,
         summary="Get a static file of the web console",

@@ -1,0 +1,109 @@
+// Retention fields, and the form that sets a topic's retention after saying how much it would delete.
+
+import { askToConfirm } from "../shared/actions.js";
+import { fetchTime, write } from "../shared/api.js";
+import { bytes, count, duration, h, plural, sum } from "../shared/dom.js";
+import { EditForm } from "../shared/edit_form.js";
+import { fieldRow, NumberField, SwitchField } from "../shared/fields.js";
+import { offsetAtTime } from "./reading.js";
+
+export const retentionText = ({ ttl_ms: age, max_bytes: size, keep_unfinished: keeps }) =>
+  [age ? duration(age) + (keeps ? " once finished" : "") : "", size ? bytes(size) : ""].filter(Boolean).join(", ") || "forever";
+
+const VARIES = "varies by partition";
+
+export function topicRetentionText({ partitions }) {
+  const texts = new Set(partitions.map(({ retention }) => retentionText(retention)));
+  return texts.size > 1 ? VARIES : [...texts][0];
+}
+
+/** A limit, which is shown as empty if there is none or if the partitions differ. */
+class LimitField extends NumberField {
+  format(value) {
+    return super.format(value || null);
+  }
+
+  set(value) {
+    this.control.placeholder = value === VARIES ? VARIES : "no limit";
+    super.set(value);
+  }
+
+  describe(value) {
+    return this.format(value) || value || "no limit";
+  }
+}
+
+export const retentionFields = (options) => ({
+  ttl_ms: new LimitField("Retention (hours)", { unit: 3_600_000, ...options }),
+  max_bytes: new LimitField("Retention (MiB per partition)", { unit: 1 << 20, ...options }),
+});
+
+function valuesOf({ partitions }) {
+  const common = (name) => {
+    const values = new Set(partitions.map(({ retention }) => retention[name]));
+    return values.size > 1 ? VARIES : [...values][0];
+  };
+  return { ttl_ms: common("ttl_ms"), max_bytes: common("max_bytes"), keep_unfinished: Boolean(common("keep_unfinished")) };
+}
+
+/** A limit that the user has emptied is removed. */
+const settingsOf = (changes) => Object.fromEntries(Object.entries(changes).map(([name, value]) => [name, value ?? 0]));
+
+export function retentionForm(topic) {
+  const fields = { ...retentionFields(), keep_unfinished: new SwitchField("Keep unfinished jobs") };
+  const scope = h("p.quiet", {}, "A limit that you edit applies to every partition. 0 removes it.");
+  const editor = new EditForm([h("h2", {}, "Retention"), scope, fieldRow(Object.values(fields))], "Set retention", {
+    fields,
+    read: async () => valuesOf(await topic.read()),
+    confirm: (changes) => confirmLoss(topic, settingsOf(changes)),
+    save: async (changes) => {
+      await write("POST", ["broker", "retention"], { body: { topic: topic.name, ...settingsOf(changes) } });
+      return "Retention updated.";
+    },
+  });
+  topic.follow((info) => editor.refresh(valuesOf(info)));
+  return editor.element;
+}
+
+/** Ask before settings that can delete records sooner. */
+async function confirmLoss({ name, info, signal }, settings) {
+  const partitions = info.partitions.map((item) => ({ ...item, retention: { ...item.retention, ...settings } }));
+  if (!partitions.some(({ retention }, at) => isStricter(retention, info.partitions[at].retention))) return true;
+  const spared = partitions[0].retention.keep_unfinished ? " The age limit spares any that a queue has not finished." : "";
+  const consequence = (await describeLoss(name, partitions, signal)) + spared;
+  const limits = topicRetentionText({ partitions });
+  const question = limits === VARIES ? `Shorten the retention of ${name}?` : `Limit ${name} to ${limits}?`;
+  return askToConfirm(question, consequence, "Set retention");
+}
+
+function isStricter(after, before) {
+  const isLower = (name) => (after[name] || Infinity) < (before[name] || Infinity);
+  return isLower("ttl_ms") || isLower("max_bytes") || (after.ttl_ms > 0 && before.keep_unfinished && !after.keep_unfinished);
+}
+
+const recordCount = (partition) => partition.high_watermark - partition.log_start_offset;
+
+/** Say how much each partition's `retention` would delete now. The estimate assumes that its records have the same size. */
+async function describeLoss(topic, partitions, signal) {
+  const filled = partitions.filter(recordCount);
+  const total = sum(filled, recordCount);
+  const now = await fetchTime(signal);
+  const lostShare = async (partition) => {
+    const { ttl_ms: age, max_bytes: size } = partition.retention;
+    const start = age ? await offsetAtTime(topic, partition, Math.max(0, now - age), signal) : partition.log_start_offset;
+    const byAge = (start - partition.log_start_offset) / recordCount(partition);
+    const bySize = size && partition.bytes > size ? 1 - size / partition.bytes : 0;
+    return Math.min(1, Math.max(byAge, bySize));
+  };
+  let shares;
+  try {
+    shares = await Promise.all(filled.map(lostShare));
+  } catch (error) {
+    if (error.status !== 403) throw error;
+    return `Up to ${plural(total, "record")} will be deleted permanently. This token cannot read them to check their age.`;
+  }
+  const records = sum(filled, (partition, at) => Math.ceil(shares[at] * recordCount(partition) - 1e-6));
+  if (!records) return "No record exceeds these limits now. Records will be deleted permanently as soon as they do.";
+  const lostBytes = sum(filled, (partition, at) => shares[at] * partition.bytes);
+  return `About ${count(records)} of ${plural(total, "record")} (${bytes(lostBytes)}) will be deleted at once, and permanently.`;
+}
