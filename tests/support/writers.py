@@ -139,6 +139,18 @@ class TransactionNack(DeadLetter):
         return await self._succeeds("POST", "/broker/transaction", {"operations": [operation]})
 
 
+class ConsumerLetter(Writer):
+    """A consumer gives up on a record, and the topic is its dead-letter topic."""
+
+    async def prepare(self):
+        await self.client.post("/broker/topics/in/produce?key=k&partition=0", self.value.encode())
+        return await self._succeeds("PUT", "/broker/queue/in/g", {"dead_letter": "t"})
+
+    async def write(self):
+        commit = {"topic": "in", "group": "g", "partition": 0, "offset": 0, "dead_letter": {"reason": "failed", "attempts": 1}}
+        return await self._succeeds("POST", "/broker/transaction", {"operations": [{"commit": commit}]})
+
+
 class Redrive(Writer):
     """One of the topic's own dead letters returns."""
 

@@ -26,20 +26,21 @@ from tests.support.three_nodes import name_of, three_nodes
 from tests.support.waiting import until
 
 TABLE = """
-writer           schema   changing_schema  retry      sync_all  growing   retry_after_growth  priorities  rocket
-Produce          rejects  waits            duplicate  all       waits     duplicate           lowest      stores
-Lines            rejects  waits            duplicate  all       waits     duplicate           lowest      stores
-TypedBatch       rejects  waits            duplicate  all       waits     duplicate           lowest      stores
-Transaction      rejects  waits            duplicate  all       proceeds  duplicate           lowest      refuses
-SqsStandard      rejects  waits            duplicate  all       waits     duplicate           lowest      refuses
-SqsFifo          rejects  waits            duplicate  refuses   waits     duplicate           refuses     refuses
-Webhook          rejects  waits            duplicate  all       waits     duplicate           lowest      refuses
-Schedule         rejects  waits            -          majority  proceeds  -                   lowest      refuses
-Query            rejects  waits            -          majority  proceeds  -                   lowest      refuses
-DeadLetter       exempt   proceeds         -          majority  proceeds  -                   lowest      refuses
-TransactionNack  exempt   proceeds         -          majority  proceeds  -                   lowest      refuses
-Redrive          exempt   proceeds         -          majority  proceeds  -                   lowest      refuses
-MoveTask         rejects  waits            -          majority  proceeds  -                   lowest      refuses
+writer           schema   changing_schema  retry      sync_all  growing   retry_after_growth  priorities  rocket   too_large
+Produce          rejects  waits            duplicate  all       waits     duplicate           lowest      stores   rejects
+Lines            rejects  waits            duplicate  all       waits     duplicate           lowest      stores   rejects
+TypedBatch       rejects  waits            duplicate  all       waits     duplicate           lowest      stores   rejects
+Transaction      rejects  waits            duplicate  all       proceeds  duplicate           lowest      refuses  rejects
+SqsStandard      rejects  waits            duplicate  all       waits     duplicate           lowest      refuses  rejects
+SqsFifo          rejects  waits            duplicate  refuses   waits     duplicate           refuses     refuses  rejects
+Webhook          rejects  waits            duplicate  all       waits     duplicate           lowest      refuses  rejects
+Schedule         rejects  waits            -          majority  proceeds  -                   lowest      refuses  rejects
+Query            rejects  waits            -          majority  proceeds  -                   lowest      refuses  rejects
+DeadLetter       exempt   proceeds         -          majority  proceeds  -                   lowest      refuses  rejects
+TransactionNack  exempt   proceeds         -          majority  proceeds  -                   lowest      refuses  rejects
+ConsumerLetter   exempt   proceeds         -          majority  proceeds  -                   lowest      refuses  rejects
+Redrive          exempt   proceeds         -          majority  proceeds  -                   lowest      refuses  rejects
+MoveTask         rejects  waits            -          majority  proceeds  -                   lowest      refuses  rejects
 """
 (_, *COLUMNS), *ROWS = map(str.split, TABLE.strip().splitlines())
 CELLS = [(name, *cell) for name, *row in ROWS for cell in zip(COLUMNS, row, strict=True) if cell[1] != "-"]
@@ -51,6 +52,8 @@ COLUMN_OF_FIELD = {
     "growths": "retry_after_growth",
     "has_priorities": "priorities",
     "storage": "rocket",
+    "retention": "too_large",
+    "partition_retention": "too_large",
 }
 """The column for each field of ``Topic`` that affects writes."""
 VALUE = '{"qty":3}'
@@ -171,6 +174,12 @@ async def rocket(writer):
     if not await prepared(writer, storage="rocket"):
         return "refuses"
     return (await outcome(writer)).replace("rejects", "refuses")
+
+
+async def too_large(writer):
+    assert await prepared(writer)
+    await writer.client.post("/broker/retention", {"topic": writer.topic, "max_bytes": len(VALUE) - 1})
+    return await outcome(writer)
 
 
 # -- writes with several parts --------------------------------------------------------------------------------------

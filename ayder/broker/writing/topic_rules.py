@@ -1,20 +1,25 @@
 """A topic's rules for the values that are written to it. Every writer asks here, just before it submits them.
 
+There are two rules. A value must match the topic's schema. And a record must fit its partition's ``max_bytes``, because
+retention would otherwise delete it at once, with every record before it.
+
 A new rule goes in ``TopicRules._check``, and makes ``admits_at_once`` return false. Its error has the value's index as
 ``record``, by which writers tell a rejected value from a temporary failure.
 """
 
 from __future__ import annotations
 
+import math
 from collections.abc import Callable, Collection, Container, Sequence
 from typing import Protocol
 
 import attrs
 
-from ayder.broker.state.topics import Topic
+from ayder.broker.state.topics import Topic, TopicCatalogue
 from ayder.broker.writing.write_pauses import WritePauses
 from ayder.model.commands import TopicSchema
-from ayder.model.errors import AyderError
+from ayder.model.errors import AyderError, ErrorCode
+from ayder.model.records import Record
 
 
 class ValueCheck(Protocol):
@@ -28,12 +33,19 @@ class ValueCheck(Protocol):
     ) -> str | None: ...
 
 
+class _HasCatalogue(Protocol):
+    @property
+    def catalogue(self) -> TopicCatalogue: ...
+
+
 @attrs.define(eq=False)
 class TopicWrite:
     """Values for one topic. ``admit`` looks ``topic`` up again by its name, and sets the last three fields."""
 
     topic: Topic
     values: Sequence[bytes]
+    placement: Callable[[int], tuple[int | None, bytes]]
+    """Returns the partition (``None`` if it is not chosen yet) and the key of the record with a given index."""
     find_retries: Callable[[Topic], Collection[int]] | None = None
     """For an idempotent write, returns the indexes of the values that an earlier attempt stored. No rule applies to them."""
     moved: Collection[int] = ()
@@ -46,15 +58,26 @@ class TopicWrite:
     warning: str | None = None
     rejected_index: int | None = None
 
+    @classmethod
+    def of_copies(cls, topic: Topic, copies: Sequence[tuple[int, Record]]) -> TopicWrite:
+        """Return the write of dead letters or late records, each given with its partition number."""
+        values = [record.value for _, record in copies]
+        return cls(topic, values, lambda index: (copies[index][0], copies[index][1].key), moved=range(len(copies)))
+
 
 @attrs.frozen(eq=False)
 class TopicRules:
-    _find_topic: Callable[[str], Topic]
+    _state: _HasCatalogue
     _pauses: WritePauses
     schema_check: ValueCheck
 
-    def admits_at_once(self, topic: Topic, is_idempotent: bool = False, only_value: bytes | None = None) -> bool:
-        """Return whether a write may skip ``admit``, and so needs no task. A write of one value can pass it, to be validated."""
+    def admits_at_once(self, topic: Topic, size_bound: int, is_idempotent: bool = False, only_value: bytes | None = None) -> bool:
+        """Return whether a write may skip ``admit``, and so needs no task.
+
+        No record's key and value may together be longer than ``size_bound``. A write of one value can pass it, to be validated.
+        """
+        if size_bound > self._state.catalogue.smallest_max_bytes(topic):
+            return False
         if self._pauses.active and self._pauses.pause_for(topic, is_idempotent) is not None:
             return False
         if topic.schema is None:
@@ -80,12 +103,13 @@ class TopicRules:
 
     async def _check(self, write: TopicWrite, deadline: float) -> bool:
         """Apply the topic's current rules to a write, and return whether that had to wait."""
-        topic = write.topic = self._find_topic(write.topic.name)
+        topic = write.topic = self._state.catalogue.require(write.topic.name)
         pause = self._pauses.pause_for(topic, write.find_retries is not None)
         if pause is not None and len(write.moved) < len(write.values):  # a moved record is decoded like its original
             await self._pauses.wait(pause, deadline)
             return True
         retries = write.find_retries(topic) if write.find_retries else ()
+        self._check_sizes(write, retries)
 
         skipped = retries or write.moved
         if write.deletions:
@@ -98,3 +122,28 @@ class TopicRules:
         write.warning = await self.schema_check.check_all(topic.schema, write.values, write.converted, skipped)
         write.validated_with = version
         return True
+
+    def _check_sizes(self, write: TopicWrite, retries: Container[int]) -> None:
+        """Raise ``AyderError`` for a record that exceeds ``max_bytes``. One that may go to any partition must fit them all."""
+        catalogue = self._state.catalogue
+        topic = write.topic
+        smallest = catalogue.smallest_max_bytes(topic)
+        if smallest == math.inf:
+            return
+        for index, value in enumerate(write.values):
+            partition, key = write.placement(index)
+            size = len(key) + len(value)
+            if size <= smallest or index in retries:
+                continue
+            if partition is None and (key or topic.has_priorities):
+                partition = topic.default_partition(key)
+            max_bytes = smallest if partition is None else catalogue.effective_retention(topic, partition).max_bytes
+            if max_bytes and size > max_bytes:
+                raise AyderError(
+                    ErrorCode.PAYLOAD_TOO_LARGE,
+                    f"a record of {size} bytes does not fit in topic {topic.name!r}, which keeps at most {max_bytes} bytes of "
+                    "a partition; nothing was written. Raise max_bytes in the topic's retention",
+                    topic=topic.name,
+                    record=index,
+                    max_bytes=max_bytes,
+                )

@@ -119,6 +119,11 @@ class Acceptor:
         if pauses.active and pauses.pause_for(topic, is_idempotent) is not None:
             return requests
 
+        max_bytes = self._broker.state.catalogue.smallest_max_bytes(topic)
+        size_bytes = sum(map(len, map(_data_of, requests)))  # an upper bound, because a request is longer than its record
+        if size_bytes > max_bytes and any(len(value) + len(key) > max_bytes for value, key, _ in map(_fields_of, requests)):
+            return requests
+
         # The handler deals with two mistakes of clients: an idempotency key such as "undefined", and the value "[object Object]".
         has_unset_key = is_idempotent and not UNSET_KEYS.isdisjoint(map(_idempotency_key_of, requests))
         if has_unset_key:
@@ -142,7 +147,6 @@ class Acceptor:
             if not requests:
                 return invalid
 
-        size_bytes = sum(map(len, map(_data_of, requests)))  # an upper bound, because a request is longer than its record
         if topic.storage == ROCKET:
             declined = self._append_to_rocket(topic, options, access, requests, size_bytes)
         else:

@@ -88,12 +88,13 @@ class TopicView:
 
         # A catalogue with only this topic. The node leaves only durable topics with majority acknowledgement to a frontend.
         self.catalogue = TopicCatalogue(next_topic_id=summary.topic_id)
-        creation = CreateTopic(summary.name, summary.served_partitions, "sealed", Retention(), "sync-majority", 1, 1)
+        retention = Retention(max_bytes=summary.max_bytes)
+        creation = CreateTopic(summary.name, summary.served_partitions, "sealed", retention, "sync-majority", 1, 1)
         topic = self.catalogue.create(creation, 0)
         topic.schema = summary.schema
         # No pause begins here. During the node's pauses, ``Merger`` rejects the records, or ``_add`` finds ``has_grown``.
         pauses = WritePauses(0, operator.call)
-        self.topic_rules = TopicRules(self.catalogue.require, pauses, _schema_check(update))
+        self.topic_rules = TopicRules(self, pauses, _schema_check(update))
 
         self._turn = (shared.applied_index + summary.topic_id) % summary.served_partitions
         """The partition that receives the records that are placed round-robin."""

@@ -69,6 +69,7 @@ class TopicSummary(_Message):
     has_grown: bool = False  # whether partitions were added, in which case only the node can find a retry's partition
     schema: TopicSchema | None = None
     schema_id: int = 0
+    max_bytes: int = 0  # the smallest size limit of a partition, or 0 if none has one
 
 
 class TopicUpdate(_Message):

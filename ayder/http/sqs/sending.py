@@ -175,7 +175,8 @@ def _idempotency_key(*parts: bytes) -> bytes:
 # -- appending ----------------------------------------------------------------------------------------------------
 def _send(call: Call, queue: SqsQueue, messages: list[_Outgoing], result: object) -> HandlerResult:
     rules = call.context.topic_rules
-    if rules.admits_at_once(queue.topic, is_idempotent=True):  # SDKs send an invocation id with every request
+    size_bound = sum(len(message.key) + len(message.value) for message in messages)
+    if rules.admits_at_once(queue.topic, size_bound, is_idempotent=True):  # SDKs send an invocation id with every request
         return _append(call, queue, messages, result)
 
     def find_retries(_topic: Topic) -> list[int]:
@@ -185,8 +186,11 @@ def _send(call: Call, queue: SqsQueue, messages: list[_Outgoing], result: object
                 stored += group
         return [index for index, message in enumerate(messages) if message in stored]
 
+    def placement(index: int) -> tuple[int | None, bytes]:
+        return 0 if created_by_sqs(queue.topic) else None, messages[index].key
+
     async def check_and_append() -> Response:
-        await rules.admit(TopicWrite(queue.topic, [message.value for message in messages], find_retries))
+        await rules.admit(TopicWrite(queue.topic, [message.value for message in messages], placement, find_retries))
         require_ready(call.context)
         return await response_of(_append(call, queue, messages, result))
 

@@ -325,26 +325,32 @@ class DeadLetterWriter:
             await time_slice.next_if_over()
         return await self._move(queue, chosen, QueueOpKind.ACK, target, records)
 
-    async def count_accepted(
-        self, queue: Queue, held: Sequence[LeasedRecord], target: Topic, *, have_failed: bool = False
-    ) -> int:
-        """Return how many of the leading records that ``queue`` holds the rules of ``target`` let into that topic.
+    async def first_rejection(
+        self, queue: Queue, held: Sequence[LeasedRecord], target: Topic, numbers: Sequence[int] = (), *, have_failed: bool = False
+    ) -> AyderError | None:
+        """Return the error for the first record that ``queue`` holds and the rules of ``target`` keep out of that topic.
 
-        The schema applies neither to records that ``have_failed`` and become dead letters, nor to the topic's own dead letters.
+        ``numbers`` are the records' partitions in ``target``, if they are chosen. The schema applies neither to records that
+        ``have_failed`` and become dead letters, nor to the topic's own dead letters.
         """
-        if self.topic_rules.admits_at_once(target):
-            return len(held)
+        if self.topic_rules.admits_at_once(target, sum(len(record.key) + len(record.value) for record in held)):
+            return None
         dead = self._state.catalogue.by_id.get(queue.topic_id)
         moved = {at for at, record in enumerate(held) if have_failed or (dead is not None and record.came_from(target, dead))}
         deletions = {at for at, record in enumerate(held) if record.value in NO_VALUES and record.is_tombstone}
-        write = TopicWrite(target, [record.value for record in held], moved=moved, deletions=deletions)
+
+        def placement(index: int) -> tuple[int | None, bytes]:
+            return numbers[index] if numbers else None, held[index].key
+
+        write = TopicWrite(target, [record.value for record in held], placement, moved=moved, deletions=deletions)
         try:
             await self.topic_rules.admit(write)
-        except AyderError:
+        except AyderError as error:
             if write.rejected_index is None:
                 raise
-            return await self.count_accepted(queue, held[: write.rejected_index], target, have_failed=have_failed)
-        return len(held)
+            earlier = held[: write.rejected_index]  # which a later rule may reject
+            return await self.first_rejection(queue, earlier, target, numbers, have_failed=have_failed) or error
+        return None
 
     async def _move(
         self, queue: Queue, held: Sequence[LeasedRecord], kind: QueueOpKind, target: Topic, records: _Addressed
@@ -353,7 +359,14 @@ class DeadLetterWriter:
 
         It stops at a lost lease, and at a record that ``target`` rejects or that fits in no entry. That one stays in its queue.
         """
-        count = await self.count_accepted(queue, held, target, have_failed=kind is QueueOpKind.DEAD_LETTER)
+        count = len(held)
+        numbers = [number for number, _ in records]
+        if rejection := await self.first_rejection(queue, held, target, numbers, have_failed=kind is QueueOpKind.DEAD_LETTER):
+            count = rejection.details["record"]
+            logger.warning(
+                "a record cannot move to another topic, and stays in its queue",
+                extra={"reason": rejection.message, "partition": held[count].partition, "offset": held[count].offset},
+            )
         held = held[:count]
         records = records[:count]
         try:

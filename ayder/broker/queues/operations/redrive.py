@@ -311,8 +311,8 @@ class _Redrive:
             is_own = (origin.get(TOPIC), origin.get(GROUP)) == (self._topic.name, self._group)
             if is_own and self._is_available(number, letter.offset) and self._chosen(letter):
                 size = len(letter.value) + len(letter.key) + sum(len(value) for _, value in letter.headers)
-                is_rejected = not (
-                    self._options.discard or await self._writer.count_accepted(self._progress, [letter], self._topic)
+                is_rejected = not self._options.discard and bool(
+                    await self._writer.first_rejection(self._progress, [letter], self._topic)
                 )
                 original = Original.of(letter, self._topic, self._dead)
                 self._selected[number].append(

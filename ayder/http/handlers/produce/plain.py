@@ -4,7 +4,7 @@ Two fast paths take only plain requests: frontend processes (``http/frontends``)
 handles many similar requests at once. Each list here names what is known to be harmless, so a request that uses a new parameter
 or topic option goes to the ordinary handler until it is added.
 
-A topic's schema is left to the callers, which both validate values themselves. The coalescer also takes every storage, write
+A topic's schema and size limit are left to the callers, which both check them. The coalescer also takes every storage, write
 mode, ack level and delay, whereas a frontend takes only the defaults.
 """
 
@@ -31,10 +31,9 @@ _PARAMETERS: Final[dict[Callable[..., Any], KnownParameters]] = {
 }
 
 # The fields of ``Topic`` that the fast paths handle themselves, and those that do not affect producing.
-_CHECKED_FIELDS: Final = ("storage", "write_mode", "schema", "growths", "partitions")
+_CHECKED_FIELDS: Final = ("storage", "write_mode", "schema", "growths", "partitions", "retention", "partition_retention")
 _HARMLESS_FIELDS: Final = (
-    "topic_id", "name", "created_index", "retention", "partition_retention", "keep_unfinished", "idempotency_window_entries",
-    "idempotency_window_ms", "_log_starts",
+    "topic_id", "name", "created_index", "keep_unfinished", "idempotency_window_entries", "idempotency_window_ms", "_log_starts",
 )  # fmt: skip
 
 
@@ -48,7 +47,7 @@ _UNLISTED_OPTIONS: Final = unlisted_options(Topic)
 
 
 def has_unlisted_option(topic: Topic) -> bool:
-    """Return whether a topic has an option that may affect producing, apart from its storage, write mode and schema."""
+    """Return whether a topic has an option that may affect producing, apart from the ``_CHECKED_FIELDS``."""
     for name, default in _UNLISTED_OPTIONS:  # noqa: SIM110  a generator is slower
         if getattr(topic, name) != default:
             return True
