@@ -4,13 +4,8 @@ from __future__ import annotations
 
 from typing import Annotated, Literal, NotRequired, TypedDict
 
-from ayder.http.api.fields import (
-    Count,
-    Ok,
-)
-
-NodeRole = Literal["leader", "voter", "learner", "none"]
-NodeState = Literal["ready", "behind", "repairing", "unreachable"]
+from ayder.http.api.fields import Ok
+from ayder.model.cluster_health import MemberHealth
 
 
 class Member(TypedDict):
@@ -41,16 +36,8 @@ class Membership(Ok):
     membership: MembershipDetails
 
 
-class Replication(TypedDict):
-    state: NodeState
-    lag_entries: Annotated[Count | None, "Number of log entries that are not yet on the node's disk"]
-    reason: Annotated[str | None, "Why the node rejects the leader, or is `behind`"]
-
-
-class NodeStatus(Replication):
-    node_id: str
+class NodeStatus(MemberHealth):
     http_url: str
-    role: NodeRole
 
 
 class Nodes(Ok):

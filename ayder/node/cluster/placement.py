@@ -171,7 +171,7 @@ class Placement:
             return {}
         return {name: peer for name, peer in self.probes.health().items() if name in members}
 
-    def _backlog_ages(self) -> dict[NodeId, float]:
+    def backlog_ages(self) -> dict[NodeId, float]:
         """Return the age in seconds of each reachable follower's backlog. Empty unless this node is the leader."""
         lead = self._consensus.leadership
         if lead is None or lead.term != self._term:
@@ -183,7 +183,7 @@ class Placement:
         return {progress.peer: self._backlogs.age(progress.match_index, now) for progress in known}
 
     def _overdue_voters(self) -> dict[NodeId, float]:
-        ages = self._backlog_ages().items()
+        ages = self.backlog_ages().items()
         return {name: age for name, age in ages if age > self._write_timeout_s and self._consensus.membership.is_voter(name)}
 
     def _slow_disk_warning(self) -> str | None:
@@ -221,7 +221,7 @@ class Placement:
         metrics.supply("ayder_raft_sync_seconds", lambda: self._driver.sync_times.seconds or 0.0)
         metrics.supply("ayder_raft_leader_disk_slow", lambda: int(self._slow_disk_warning() is not None))
         metrics.supply("ayder_raft_backlogs_overdue", lambda: len(self._overdue_voters()))
-        metrics.supply_series("ayder_raft_peer_backlog_seconds", lambda: _by_peer(self._backlog_ages()))
+        metrics.supply_series("ayder_raft_peer_backlog_seconds", lambda: _by_peer(self.backlog_ages()))
         metrics.supply_series("ayder_raft_hand_overs", lambda: {(why.value,): count for why, count in self._hand_overs.items()})
 
 

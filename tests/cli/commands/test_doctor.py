@@ -177,15 +177,16 @@ def test_checking_a_machine_changes_nothing(tmp_path: Path, cli: Cli) -> None:
 def test_only_the_given_node_is_contacted(cli: Cli) -> None:
     """A redirect to the leader is not followed."""
     asked: list[str] = []
+    state = {"ready": False, "leader": None, "reasons": ["no leader is known"], "warnings": []}
 
     class Handler(http.server.BaseHTTPRequestHandler):
         def do_GET(self) -> None:
             asked.append(self.path)
-            ready = self.path == "/ready"
+            ready = self.path.startswith("/ready")
             self.send_response(503 if ready else 307)
             self.send_header("location", f"http://127.0.0.1:{other.server_port}{self.path}")
             self.end_headers()
-            self.wfile.write(json.dumps({"reasons": ["no leader is known"], "warnings": []} if ready else {"ok": False}).encode())
+            self.wfile.write(json.dumps(state if ready else {"ok": False}).encode())
 
         def log_message(self, *_: object) -> None:
             pass
@@ -208,7 +209,7 @@ def test_only_the_given_node_is_contacted(cli: Cli) -> None:
     assert result.code == 1 and result.lines == [
         "problem  node          no leader is known. Fix: see `ayder docs troubleshooting`"
     ]
-    assert asked[0] == "/ready" and asked[-1] == "nobody"
+    assert asked[0] == "/ready?cluster=1" and asked[-1] == "nobody"
 
 
 def test_an_unreachable_node_and_a_missing_scope_are_reported(node: str, cli: Cli, tmp_path: Path) -> None:

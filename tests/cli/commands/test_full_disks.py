@@ -1,27 +1,8 @@
-"""How ``ayder status`` and ``ayder doctor`` judge a cluster with full disks. ``system/full_disks`` has real ones."""
-
-from itertools import chain, repeat
+"""How ``ayder doctor`` judges a cluster with full disks. ``system/full_disks`` has real ones."""
 
 import pytest
 
-from ayder.cli.commands.admin import disk_diagnosis, stalled_followers
-
-
-def leader_metrics(stored_index, last_index=100):
-    return {
-        ("ayder_raft_peer_match_index", 'peer="b"'): stored_index,
-        ("ayder_raft_peer_lag_entries", 'peer="b"'): last_index - stored_index,
-    }
-
-
-@pytest.mark.parametrize(
-    ("stored_indexes", "is_stalled"),
-    [([100], False), ([10, 11], False), ([10, 10, 10, 10, 10, 11], False), ([99], True), ([0], True)],
-)
-def test_a_follower_is_stalled_only_if_it_lacks_entries_and_stores_none(monkeypatch, stored_indexes, is_stalled):
-    monkeypatch.setattr(stalled_followers, "_POLL_S", 0)
-    scrapes = map(leader_metrics, chain(stored_indexes, repeat(stored_indexes[-1])))
-    assert stalled_followers.stalled({"b"}, lambda: next(scrapes)) == ({"b"} if is_stalled else set())
+from ayder.cli.commands.admin import disk_diagnosis
 
 
 @pytest.mark.parametrize(

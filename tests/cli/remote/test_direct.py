@@ -5,7 +5,7 @@ import socket
 import pytest
 
 from ayder.cli.commands.admin import status
-from ayder.cli.remote import direct
+from ayder.cli.remote import cluster, direct
 from tests.support.waiting import HANG_S
 
 
@@ -43,5 +43,6 @@ def test_status_applies_an_explicit_timeout_to_each_request(flags, seconds, cli,
         return direct.get(url, target, token, timeout_s=HANG_S)
 
     monkeypatch.setattr(status, "get", get_and_record)
+    monkeypatch.setattr(cluster, "get", get_and_record)
     assert cli("status", "--ready", *flags).code == 0
-    assert timeouts == {"/metrics": seconds, "/ready": seconds}
+    assert timeouts == dict.fromkeys(("/ha/membership", "/metrics", "/ready?cluster=1"), seconds)

@@ -29,7 +29,7 @@ VARYING = {
 VARYING_HEADERS = {b"ayder-release", b"ayder-feature-level"}
 CHANGED = {}
 """Like ``VARYING``, for values that this release changes."""
-ADDED = {}
+ADDED = {"GET /ha/nodes": "healthy"}
 """The same for fields that the newest release does not have."""
 ADDED_HEADERS = set()
 REMOVED = {"assignment=": "assigned"}

@@ -117,7 +117,7 @@ def test_a_follower_that_stores_nothing_is_not_ready(tmp_path, cli):  # noqa: F8
         for token in TOKENS:
             (tmp_path / "token").write_text(token)
             command = f"ayder status --ready --token-file {tmp_path}/token"
-            wait_for(lambda command=command: "stores no log entries" in site.run(command).out.decode())
+            wait_for(lambda command=command: "has stored no log entry" in site.run(command).out.decode())
         assert site.run("ayder status --ready").code == 1
         assert cluster.status_of("n3").ready
 

@@ -1,7 +1,7 @@
 """``ayder doctor``: check a running node, this machine, or both for problems.
 
-This module collects the data and ``diagnosis.py`` evaluates it. The command changes nothing and contacts only the given node,
-which reports on the other members. Server code is imported only to check the machine.
+This module collects the data and ``diagnosis.py`` evaluates it. The command changes nothing and examines one node, the first
+that is ready, which reports on the other members. Server code is imported only to check the machine.
 
 Examples:
   ayder doctor                                  check the default node
@@ -22,6 +22,7 @@ from typing import Any, Final
 
 from ayder.cli.commands.admin.diagnosis import PROBLEM, Finding, findings
 from ayder.cli.exit_codes import DONE, REFUSED, UNAVAILABLE, CommandExit, UsageError
+from ayder.cli.remote.cluster import cluster_health, find_contact, is_judged
 from ayder.cli.remote.direct import NoResponse, get
 from ayder.cli.remote.listing import paginate, print_json
 from ayder.cli.remote.session import Node
@@ -29,6 +30,8 @@ from ayder.cli.runner import Options
 from ayder.client.errors import AyderError
 from ayder.formats.avro_types import has_bytes
 
+_CONTACT_TIMEOUT_S: Final = 5.0
+"""For each of several URLs, so that a node that hangs does not hold up the report."""
 _ENDPOINTS: Final = {
     "checkup": "/admin/checkup?members=1",
     "nodes": "/ha/nodes?forward=1",
@@ -100,10 +103,12 @@ def _inspect_machine(options: Options) -> dict[str, Any]:
 def _inspect_node(options: Options) -> dict[str, Any]:
     """Collect data from a running node. Raise ``CommandExit`` if it is unreachable or rejects the token."""
     node = Node(options)
-    url = node.target.urls[0]
     timeout_s = node.timeout_s
+    has_choice = len(node.target.urls) > 1 and not options.has_explicit_timeout
+    contact = find_contact(node.target, _CONTACT_TIMEOUT_S if has_choice else timeout_s)
+    url = contact.url
+    data: dict[str, Any] = {"ready": contact.readiness, "passed_over": contact.passed_over}
     try:
-        data = {"ready": json.loads(get(url, "/ready", timeout_s=timeout_s)[1])}
         for name, path in _ENDPOINTS.items():
             status, body = get(url, path, node.target.token, timeout_s=timeout_s)
             response = json.loads(body)
@@ -123,7 +128,11 @@ def _inspect_node(options: Options) -> dict[str, Any]:
             data["undecided_topics"] = list(_undecided_topics(node))
     if "nodes" in data:
         data["archive_keeps_versions"] = data["nodes"].get("archive_keeps_versions", False)  # only the leader knows
-        data["nodes"] = data["nodes"]["nodes"]
+        del data["nodes"]
+    if (health := cluster_health(contact, node.target.token, timeout_s)) is not None:
+        data["health"] = health
+        if is_judged(health):
+            data["nodes"] = health["nodes"]
     about: dict[str, Any] = data.pop("checkup", {})
     if "member_reports" in about:
         data["reports"] = [about, *about["member_reports"]]

@@ -21,7 +21,6 @@ from ayder.http.router import Route, Scope
 from ayder.model.entries import NodeId
 from ayder.model.errors import AyderError, ErrorCode
 from ayder.raft.consensus import Role
-from ayder.raft.progress import ProgressState
 
 DEFAULT_PRIORITY: Final = 10
 
@@ -103,80 +102,15 @@ def format_address(host: str, port: int) -> str:
 
 
 def nodes(context: Context, _request: Request, _parameters: tuple[bytes, ...]) -> HandlerResult:
-    """Handle ``GET /ha/nodes``: return each node's replication status. Only the leader has it, so followers redirect."""
+    """Handle ``GET /ha/nodes``: return each member's health and URL. Only the leader has it, so followers redirect."""
     require_leader(context)
     consensus = context.broker.driver.consensus
-    statuses = [_node_status(context, index, name) for index, name in enumerate(known_nodes(context))]
+    urls = {name: _node_details(context, index, name)["http_url"] for index, name in enumerate(known_nodes(context))}
+    statuses = [api.NodeStatus(**node, http_url=urls[node["node_id"]]) for node in context.node.health.judge()["nodes"]]
     body = api.Nodes(ok=True, leader=consensus.node_id, nodes=statuses)
     if (archive := context.node.archive) is not None:
         body["archive_keeps_versions"] = archive.keeps_versions
     return json_response(body, headers=NO_STORE)
-
-
-def _node_status(context: Context, index: int, name: NodeId) -> api.NodeStatus:
-    details = _node_details(context, index, name)
-    return {"node_id": name, "http_url": details["http_url"], "role": _role(details), **_replication_status(context, name)}
-
-
-def _role(member: api.Member) -> api.NodeRole:
-    if member["is_leader"]:
-        return "leader"
-    if member["is_voter"]:
-        return "voter"
-    return "learner" if member["is_learner"] else "none"
-
-
-def _replication_status(context: Context, name: NodeId) -> api.Replication:
-    """Return whether the leader can reach a node, and by how many log entries the node lags."""
-    consensus = context.broker.driver.consensus
-    if name == consensus.node_id:
-        return _own_status(context)
-    peer = context.node.members.peer_status().get(name)
-    lead = consensus.leadership
-    progress = None if lead is None else lead.progress.get(name)
-    lag = None  # after an election, the lag is unknown until the node has responded
-    if progress and progress.match_index:
-        lag = consensus.last_index - progress.match_index
-    needs_snapshot = progress is not None and progress.state is ProgressState.SNAPSHOT
-    reason = (peer.refusal or None) if peer else None
-    state: api.NodeState
-    if peer is None or not peer.connected or _is_silent(context, name):
-        state = "unreachable"
-    elif progress and progress.damaged:
-        state = "repairing"
-    elif lead and progress and lead.has_stopped_storing(name):
-        state = "behind"
-        stalled_s = (lead.now - progress.last_stored) * context.config.raft.tick_ms / 1000
-        cause = "it needs a snapshot first" if needs_snapshot else "check whether its disk is full or hangs"
-        reason = f"it has stored no log entry for {stalled_s:.0f} s; {cause}"
-    elif needs_snapshot or (lag or 0) > consensus.limits.catch_up_entries:
-        state = "behind"
-    else:
-        state = "ready"
-    return {"state": state, "lag_entries": lag, "reason": reason}
-
-
-def _own_status(context: Context) -> api.Replication:
-    """Return the leader's own status. It remains the leader with a failed disk if no other voter can take over."""
-    driver = context.broker.driver
-    lag = driver.consensus.last_index - driver.consensus.persisted_index
-    if not driver.alone and driver.stalls.is_disk_stalled:
-        return {"state": "behind", "lag_entries": lag, "reason": "its disk does not respond"}
-    if not driver.alone and driver.refuse_until_ns and lag:
-        return {"state": "behind", "lag_entries": lag, "reason": "its disk is full"}
-    return {"state": "ready", "lag_entries": 0, "reason": None}
-
-
-def _is_silent(context: Context, name: NodeId) -> bool:
-    """Return whether a node has not responded to the leader for two election timeouts.
-
-    The connection state is not enough, because a hung node keeps its connection open.
-    """
-    lead = context.broker.driver.consensus.leadership
-    raft = context.config.raft
-    if lead is None or name not in lead.progress:
-        return False
-    return (lead.now - lead.progress[name].last_contact) * raft.tick_ms > 2 * raft.election_timeout_ms
 
 
 def require_leader(context: Context) -> None:

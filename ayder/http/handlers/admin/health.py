@@ -12,13 +12,15 @@ from ayder.http.messages import NO_STORE, HandlerResult, Request, Response, Work
 from ayder.http.middleware.forwarding import is_forwarded
 from ayder.http.middleware.read_index import asks_for_read_index, with_read_index
 from ayder.http.middleware.standalone_check import answer_check
-from ayder.http.parsing.parameter_types import Text
+from ayder.http.parsing.parameter_types import Flag, Text
 from ayder.http.parsing.params import Query
 from ayder.http.router import Route
+from ayder.model.cluster_health import ClusterHealth
 from ayder.raft.consensus import Role
 
 _HEALTHY: Final = msgspec.json.encode(api.Health(ok=1))
 ROLE: Final = Text("role", "leader: respond with 503 unless this node is the leader", choices=("leader",))
+CLUSTER: Final = Flag("cluster", "Also return each member's role and health, and the fault tolerance")
 
 
 def health(context: Context, _request: Request, _parameters: tuple[bytes, ...]) -> HandlerResult:
@@ -37,7 +39,10 @@ def ready(context: Context, request: Request, _parameters: tuple[bytes, ...]) ->
 
     With ``role=leader``, a follower is not ready.
     """
-    if b"role=" in request.query and ROLE.read(Query(request.query)) == "leader":
+    must_lead = b"role=" in request.query and ROLE.read(Query(request.query)) == "leader"
+    if b"cluster=" in request.query and CLUSTER.read(Query(request.query)):
+        return Work(lambda: _with_cluster(context, request, must_lead=must_lead))
+    if must_lead:
         return _readiness(context, must_lead=True)
     if asks_for_read_index(request):
         return Work(lambda: with_read_index(context.broker, lambda: _readiness(context)))
@@ -53,7 +58,12 @@ def ready(context: Context, request: Request, _parameters: tuple[bytes, ...]) ->
     return Work(run)
 
 
-def _readiness(context: Context, *, must_lead: bool = False) -> Response:
+async def _with_cluster(context: Context, request: Request, *, must_lead: bool) -> Response:
+    from_leader = None if is_forwarded(request) else await context.leader_probe.cluster_health()
+    return _readiness(context, must_lead=must_lead, cluster=from_leader or context.node.health.judge())
+
+
+def _readiness(context: Context, *, must_lead: bool = False, cluster: ClusterHealth | None = None) -> Response:
     reasons = context.node.starting_reasons
     warnings = context.node.warnings
     consensus = context.broker.driver.consensus
@@ -69,6 +79,9 @@ def _readiness(context: Context, *, must_lead: bool = False) -> Response:
         "commit_index": consensus.commit_index,
         "applied_index": context.broker.applied_index,
     }
+    if cluster is not None:
+        body["node_id"] = consensus.node_id
+        body["cluster"] = cluster
     if not reasons:
         return json_response(body, headers=NO_STORE)
     retry_after = (b"retry-after", b"%d" % context.config.http.retry_after_s)
@@ -83,7 +96,7 @@ ROUTES = (
         ready,
         None,
         summary="Check that the node is ready to serve requests",
-        parameters=(ROLE,),
+        parameters=(ROLE, CLUSTER),
         response=api.Readiness,
     ),
 )
