@@ -8,6 +8,7 @@ import msgspec
 
 from ayder.broker.queues.dispatch_state.delays import accepted_headers
 from ayder.broker.writing.priorities import requested_partition
+from ayder.model.copied_headers import PIPELINE_HEADERS
 from ayder.model.errors import AyderError, ErrorCode
 from ayder.model.records import NO_PARTITION, Record
 from ayder.model.redriven import FROM_PRODUCER
@@ -107,7 +108,8 @@ def checked_headers(headers: Iterable[tuple[str, bytes]], max_headers: int) -> t
     """Return the headers to store. Raise ``AyderError`` if there are too many, or a name, value or delay is invalid."""
     checked = tuple(accepted_headers(headers))
     if len(checked) > max_headers:
-        count = sum(name != FROM_PRODUCER for name, _ in checked)  # the node adds that header itself, so it does not count
+        # The headers that the node or a pipeline adds do not count, so that every record can be copied.
+        count = len(checked) - len({name for name, _ in checked} & {FROM_PRODUCER, *PIPELINE_HEADERS})
         if count > max_headers:
             raise AyderError(ErrorCode.INVALID_REQUEST, f"the record has {count} headers; the maximum is {max_headers}")
     for name, value in checked:

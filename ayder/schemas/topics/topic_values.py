@@ -20,8 +20,9 @@ import re
 from collections.abc import Callable
 from contextlib import suppress
 from functools import partial
-from typing import Final, NamedTuple
+from typing import Any, Final, NamedTuple
 
+import attrs
 import msgspec
 
 from ayder.broker.state.topics import Topic
@@ -29,6 +30,7 @@ from ayder.formats.lenient_json import describe_value_error, readable
 from ayder.model.commands import TopicSchema
 from ayder.model.errors import AyderError, ErrorCode
 from ayder.model.origin import Origin
+from ayder.schemas.avro.branches import RecordWithBranches
 from ayder.schemas.codec_cache import CodecCache
 from ayder.schemas.codecs import LARGE_VALUE_BYTES, build_codec, decode_any_size
 from ayder.schemas.confluent import HEADER_BYTES, schema_id_of
@@ -86,6 +88,12 @@ class PartialJson(bytes):
     """The name of that schema."""
 
 
+class JsonWithBranches(bytes):
+    """The JSON of a ``RecordWithBranches``."""
+
+    branches: Any
+
+
 class _FramedCodec(NamedTuple):
     """The codec for the values whose Confluent header has one schema id."""
 
@@ -96,15 +104,18 @@ class _FramedCodec(NamedTuple):
 class TopicValues:
     """Decodes the values of one topic. An instance must be used by only one task."""
 
-    def __init__(self, registry: SchemaRegistry, topic: Topic, usable: Schemas | None = None) -> None:
+    def __init__(
+        self, registry: SchemaRegistry, topic: Topic, usable: Schemas | None = None, *, keeps_branches: bool = False
+    ) -> None:
         """``usable`` has the schemas that the client may use, by default all. Raises ``AyderError`` (schema_not_found)."""
         self._usable_schemas = usable or registry
+        self._options = attrs.evolve(_OPTIONS, keeps_branches=keeps_branches)
         reader = None
         decode = Decode()
         if topic.schema is not None:
             reader = registered_for(self._usable_schemas, topic.schema)
             decode = topic_decode(topic.schema, reader)
-        self._codecs = RecordCodecs(registry, VersionCodecs(self._usable_schemas), topic.topic_id, reader, decode, _OPTIONS)
+        self._codecs = RecordCodecs(registry, VersionCodecs(self._usable_schemas), topic.topic_id, reader, decode, self._options)
         self._by_period: dict[Period | None, FirstFit | None] = {}
         """The candidates for each recently used period, or ``None`` for a period without a usable schema."""
         self._framed_codecs: CodecCache[int, _FramedCodec | None] = CodecCache()
@@ -215,7 +226,7 @@ class TopicValues:
             self._adapt_encoder(registered.content.text)
             framed = None
             with suppress(SpecRefused):
-                codec = await build_codec(decode, "schema", self._usable_schemas, _OPTIONS)
+                codec = await build_codec(decode, "schema", self._usable_schemas, self._options)
                 framed = _FramedCodec(codec, registered.name)
             self._framed_codecs.add(schema_id, framed, registered.content.text)
         return self._framed_codecs.get(schema_id)
@@ -236,7 +247,14 @@ class TopicValues:
 
 def _encode_finite(value: object) -> bytes:
     """Encode a decoded value that has no NaN or infinity. This is the fastest encoder."""
-    text = _msgspec_encode(value)
+    return _marked(_msgspec_encode(value), value)
+
+
+def _marked(text: bytes, value: object) -> bytes:
+    """Return the JSON of a decoded value, with what the JSON does not show."""
+    if isinstance(value, RecordWithBranches):
+        text = JsonWithBranches(text)
+        text.branches = value.branches
     return PartialJson(text) if isinstance(value, PartialMessage) else text
 
 
@@ -244,7 +262,7 @@ def _encode(value: object) -> bytes:
     """Encode a decoded value. NaN and the infinities become strings, where msgspec would write ``null``."""
     text = _encode_finite(value)
     if may_have_lost_numbers(value, text):
-        return _encode_finite(with_json_numbers(value))
+        return _marked(_msgspec_encode(with_json_numbers(value)), value)
     return text
 
 

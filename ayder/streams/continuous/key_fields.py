@@ -86,7 +86,7 @@ class _Evidence:
                 record = None if value is ERASED else self._codecs[batch.source].decode(value)
             except Undecodable:
                 continue
-            if type(record) is dict:
+            if isinstance(record, dict):
                 key = batch.keys[index]
                 is_own = (batch.partition, batch.first_offset + index) in self._own
                 self._observe(record, key, is_own=is_own or (not self._own_is_complete and key in self._keys))

@@ -7,8 +7,8 @@ windows. Either has one of three causes, which call for different remedies:
 * *Disorder*: a newer record came first.
 * *Old age*: disorder by so much that waiting for the record would be unreasonable.
 
-A copy has the record's key, value, timestamp and headers. Further headers say where the original is, and which watermark it
-missed. Copies are committed in the same step as the query's position, so each is written exactly once.
+A copy has the record's key, value, timestamp and its producer's headers. Further headers say where the original is, and which
+watermark it missed. Copies are committed in the same step as the query's position, so each is written exactly once.
 """
 
 from __future__ import annotations
@@ -17,8 +17,9 @@ from typing import Final, NamedTuple
 
 import attrs
 
-from ayder.model.origin import FIRST_WRITTEN, Origin
-from ayder.model.records import Record
+from ayder.model.copied_headers import LATE_PREFIX, copied_headers
+from ayder.model.origin import Origin, origin_in
+from ayder.model.records import TOMBSTONE_HEADER, Record
 from ayder.streams.continuous.steps import MAX_STEP_BYTES, LateCopy
 from ayder.streams.continuous.watermark import PartitionWatermarks
 from ayder.streams.machine import Batch
@@ -26,7 +27,6 @@ from ayder.streams.machine import Batch
 _OLD_MS: Final = 15 * 60_000
 _OLD_FACTOR: Final = 10
 """A record is old if it is out of order by over ``_OLD_MS``, and by over this many times the allowed lateness."""
-_HEADER_PREFIX: Final = "ayder-late-"
 
 
 class RecordPosition(NamedTuple):
@@ -129,13 +129,14 @@ def labelled_record(copy: LateCopy, topic_name: str, topic_id: int) -> Record:
     """Return the record to write for a late record of this topic."""
     record = copy.record
     assert isinstance(record.headers, tuple)
-    headers = [(name, value) for name, value in record.headers if not name.lower().startswith(_HEADER_PREFIX)]
-    if FIRST_WRITTEN not in dict(headers):  # so that the copy is decoded like the original
-        headers.append(Origin(topic_id, copy.log_time_ms).header())
-    headers += [
-        (f"{_HEADER_PREFIX}topic", topic_name.encode()),
-        (f"{_HEADER_PREFIX}partition", b"%d" % copy.partition),
-        (f"{_HEADER_PREFIX}offset", b"%d" % copy.offset),
-        (f"{_HEADER_PREFIX}watermark", b"%d" % copy.watermark_ms),
+    origin = origin_in(record.headers) or Origin(topic_id, copy.log_time_ms)  # so that the copy is decoded like the original
+    headers = [
+        *copied_headers(record.headers),
+        *[(name, value) for name, value in record.headers if name.lower() == TOMBSTONE_HEADER],
+        origin.header(),
+        (f"{LATE_PREFIX}topic", topic_name.encode()),
+        (f"{LATE_PREFIX}partition", b"%d" % copy.partition),
+        (f"{LATE_PREFIX}offset", b"%d" % copy.offset),
+        (f"{LATE_PREFIX}watermark", b"%d" % copy.watermark_ms),
     ]
     return Record(record.value, record.key, tuple(headers), record.timestamp_ms)

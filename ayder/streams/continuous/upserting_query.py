@@ -86,7 +86,7 @@ class UpsertingQuery(CopyingQuery):
         if batch.is_tombstone(index):
             return None
         record = self.codecs[0].decode(batch.values[index])
-        if type(record) is not dict:
+        if not isinstance(record, dict):
             raise Undecodable("not an object")
         self._note_object(record)
         if self._passes_filter is None or self._passes_filter(record):
@@ -95,9 +95,8 @@ class UpsertingQuery(CopyingQuery):
 
     def _add_record(self, batch: Batch, index: int, record: dict[str, Any]) -> None:
         value = self._row_of(batch, index, record)
-        row = self._change(batch, index, value)
-        if self._select_fields is None:
-            row = row._replace(original=batch.values[index])
+        headers, original = self._inherited(batch, index, record)
+        row = self._change(batch, index, value)._replace(headers=headers, original=original)
         is_missing_from_table = self._has_table and row.table_key is None
         if not row.key or is_missing_from_table:
             reason = f"a key of {len(row.key):,} bytes" if row.key else "no key"
@@ -109,7 +108,9 @@ class UpsertingQuery(CopyingQuery):
     def _delete(self, batch: Batch, index: int) -> None:
         row = self._change(batch, index, value=b"")
         if row.key:
-            self._rows.add(row._replace(headers=(*row.headers, _TOMBSTONE), is_tombstone=True))
+            # Whoever selects the output's records by a header must also get their deletions.
+            headers, _ = self._inherited(batch, index, {})
+            self._rows.add(row._replace(headers=(*headers, _TOMBSTONE), is_tombstone=True))
 
     def _change(self, batch: Batch, index: int, value: bytes) -> OutRow:
         """Return a row with the record's key. A key that does not fit in the table goes only to the topic."""
@@ -121,5 +122,4 @@ class UpsertingQuery(CopyingQuery):
             table_key=key if len(key) <= MAX_TABLE_KEY_BYTES else None,
             has_record_key=True,
             timestamp_ms=row_timestamp(batch.times[index]),
-            headers=batch.trace_context(index),
         )

@@ -62,7 +62,8 @@ async def rows_of_filter(spec: StreamQuery, machine: ContinuousMachine, check: R
     collector = _EachRow(machine)
     await feed(collector, machine.codecs, 0, records)
     expected = Expected(lambda value, time_ms: (value, time_ms), in_table=collector.table_rows)
-    converted, _ = await check.stored_form(spec, [row.value for row in collector.rows if not row.is_tombstone])
+    live = [row for row in collector.rows if not row.is_tombstone]
+    converted, _ = await check.stored_form(spec, [row.value for row in live], [row.original for row in live])
     values = iter(converted)
     for row in collector.rows:
         key = row.key if row.has_record_key or not row.key else truncate_key(row.key, MAX_RECORD_KEY_BYTES)

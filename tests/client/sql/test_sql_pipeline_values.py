@@ -242,7 +242,7 @@ def test_a_record_in_a_union_does_not_become_one_of_another_type(pipe, ayder):
     pipe.into.create(1, schema={"name": pipe.name, "encoding": "binary"})
     deleted, named = b"\x02\x02", b"\x04\x02a"
     pipe.send(deleted, named)
-    pipe.run(dead_letter=pipe.dead.name)
+    pipe.run("select e from SRC", dead_letter=pipe.dead.name)
     assert [record.value for record in pipe.dead.read()] == [deleted]
     pipe.run("select {'Deleted': {'id': 1}} as e from SRC where _offset = 0", group="explicit")
     assert [record.value for record in pipe.into.read()] == [named, deleted]

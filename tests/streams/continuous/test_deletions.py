@@ -77,8 +77,8 @@ async def test_a_deletion_needs_no_value_in_an_output_topic_with_a_schema():
         ]
 
 
-@pytest.mark.parametrize("body", [FILTER, UPSERTS])
-async def test_a_row_keeps_the_trace_context_and_no_other_header(body):
+@pytest.mark.parametrize("body", [FILTER | {"transform": UPSERTS["transform"]}, UPSERTS])
+async def test_a_row_of_selected_fields_keeps_the_trace_context_and_no_other_header(body):
     async with running(**ONE_PARTITION) as client:
         await send(client, record(b"plain", MATCH))
         await send(client, record(b"traced", MATCH, headers=TRACE | {"other": "x"}), record(b"not", MATCH, headers={"a": "b"}))

@@ -1,0 +1,29 @@
+"""Selects the headers that a query's copy of a record keeps: its producer's, but not those that describe the original itself.
+
+The Python client has the same rule for pipelines, in ``client/sql/pipeline/output.py``.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from typing import Final
+
+from ayder.model.origin import FIRST_WRITTEN
+from ayder.model.records import TOMBSTONE_HEADER
+from ayder.model.redriven import DEAD_PREFIX, ONLY_FOR
+
+LATE_PREFIX: Final = "ayder-late-"
+"""The prefix of the headers that say where a late record came from."""
+PIPELINE_HEADERS: Final = frozenset({"sql-source", "sql-topic", "sql-partition", "sql-offset", "sql-error"})
+"""The headers that a SQL pipeline adds to its rows and dead letters."""
+_NOT_COPIED: Final = PIPELINE_HEADERS | {ONLY_FOR, FIRST_WRITTEN, TOMBSTONE_HEADER}
+_PREFIXES_NOT_COPIED: Final = ("ayder-deliver-", DEAD_PREFIX, LATE_PREFIX)
+
+
+def copied_headers(headers: Iterable[tuple[str, bytes]]) -> tuple[tuple[str, bytes], ...]:
+    """Leave out when and to whom the original is delivered, where it came from, and whether it deletes its key."""
+    return tuple([header for header in headers if _is_copied(header[0].lower())])
+
+
+def _is_copied(name: str) -> bool:
+    return name not in _NOT_COPIED and not name.startswith(_PREFIXES_NOT_COPIED)
