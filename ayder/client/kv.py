@@ -50,7 +50,7 @@ class Keys(Resource[W]):
             key: The key.
             value: ``bytes``, ``str`` (stored as UTF-8), or any other value (stored as JSON).
             cas: The version that the key must currently have, or 0 if it must not exist.
-            ttl: The seconds after which the key expires. Default: never.
+            ttl: The seconds after which the key expires, which must be positive. Default: never.
             idempotency_key: Identifies the write, so that a retry applies it only once. Default: a random key.
             timeout: The time limit in seconds, including retries. Default: the client's.
 

@@ -1,7 +1,9 @@
 """Keys, watches and locks against a real node."""
 
+import math
 import threading
 import time
+from datetime import timedelta
 
 import pytest
 
@@ -50,6 +52,15 @@ def test_a_key_expires(ayder: Client) -> None:
     version = keys.put("k", "v", ttl=0.05)
     changes = keys.watch(since=version - 1)
     assert [next(changes).type for _ in range(2)] == ["put", "expire"]
+
+
+@pytest.mark.parametrize("ttl", [0, -1, timedelta(0), math.nan, math.inf])
+def test_a_ttl_must_be_positive(ayder: Client, ttl: float) -> None:
+    with pytest.raises(ValueError, match="positive"):
+        ayder.kv("ttls").put("k", "v", ttl=ttl)
+    with pytest.raises(ValueError, match="positive"), ayder.transaction() as changes:
+        changes.put("ttls", "k", "v", ttl=ttl)
+    assert ayder.kv("ttls").get("k") is None
 
 
 @pytest.mark.slow

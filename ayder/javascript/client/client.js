@@ -199,7 +199,9 @@ export class Client {
       },
       async put(key, value, { cas, ttlMs, idempotencyKey = randomUUID(), signal, timeoutMs, ...unknown } = {}) {
         rejectUnknown(unknown);
-        const call = { query: { cas, ttl_ms: ttlMs }, body: toBytes(value), idempotencyKey, signal, timeoutMs };
+        if (!((ttlMs ?? 1) > 0)) throw new RangeError(`ttlMs must be positive, not ${ttlMs}; omit it for a key that never expires`);
+        const query = { cas, ttl_ms: ttlMs && Math.ceil(Number(ttlMs)) };
+        const call = { query, body: toBytes(value), idempotencyKey, signal, timeoutMs };
         const isRenewal = Boolean(cas && ttlMs);
         return send("PUT", key, { ...call, isUrgent: isRenewal, result: (fields) => BigInt(fields.cas) });
       },

@@ -129,16 +129,17 @@ async def test_the_next_segment_does_not_replace_an_empty_name(method: str, path
         assert client.node.broker.applied_index == before
 
 
-@pytest.mark.parametrize("method", ["PUT", "POST"])
-async def test_one_trailing_slash_is_not_part_of_a_key(method: str) -> None:
-    """This matches the C implementation, and holds even if the connection has written such keys before."""
+@pytest.mark.parametrize("method", ["PUT", "POST", "DELETE"])
+@pytest.mark.parametrize("path", ["/kv/app/a/", "/kv/app/%61/", "/kv/app/b/c/", "/kv/app/a/?cas=1"])
+async def test_a_write_whose_key_ends_in_a_bare_slash_is_refused(method: str, path: str) -> None:
+    """This holds even if the connection has written the key without the slash before."""
     async with running() as client:
-        for path in ("/kv/app/a", "/kv/app/a/", "/kv/app/b/c/", "/kv/app/%61/"):
-            await client.call(method, path, path.encode(), ok=200)
-        assert [item["key"] for item in (await client.get("/kv/app"))["items"]] == ["a", "b/c"]
-        assert (await client.call("GET", "/kv/app/a", headers=RAW, ok=200)).body == b"/kv/app/%61/"
-        assert (await client.call("DELETE", "/kv/app/a/", ok=200)).json()["deleted"] is True
-        await client.call("GET", "/kv/app/a", ok=404)
+        for key in ("a", "b/c", "a%2F"):
+            await client.call("PUT", f"/kv/app/{key}", key.encode(), ok=200)
+        before = client.node.broker.applied_index
+        assert (await client.call(method, path, ok=400)).json()["parameter"] == "key"
+        assert client.node.broker.applied_index == before
+        assert (await client.call("GET", "/kv/app/a/", headers=RAW, ok=200)).body == b"a"
 
 
 async def test_extra_slashes_are_ignored_where_no_name_is_expected() -> None:

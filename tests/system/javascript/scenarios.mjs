@@ -137,7 +137,8 @@ export async function keysHaveVersionsAndExpire() {
   const { cas } = await kv.get("a");
   await assert.rejects(kv.put("a", "v", { cas: cas + 1n }), { code: "cas_mismatch", outcome: "not_applied" });
   await assert.rejects(kv.delete("a", { cas: cas + 1n }), { code: "cas_mismatch" });
-  assert.ok((await kv.put("a", "v", { cas, ttlMs: 1 })) > cas);
+  for (const ttlMs of [0, -1, NaN]) await assert.rejects(kv.put("a", "v", { ttlMs }), RangeError);
+  assert.ok((await kv.put("a", "v", { cas, ttlMs: 0.4 })) > cas);
   await until(async () => (await kv.get("a")) === null);
   assert.equal(await kv.delete("a"), false);
 }

@@ -9,6 +9,7 @@ from typing import Any
 
 from ayder.cli.commands.data import kv_lock, kv_remove, kv_usage, kv_watch
 from ayder.cli.environment import is_terminal
+from ayder.cli.exit_codes import UsageError
 from ayder.cli.output.progress import say
 from ayder.cli.output.standard_streams import write_bytes, write_row
 from ayder.cli.parsing.keys import key_path, key_text, split_key
@@ -31,6 +32,8 @@ def _get(options: Options) -> None:
 
 
 def _put(options: Options) -> None:
+    if options.ttl == 0:
+        raise UsageError("--ttl must be positive; omit it for a key that never expires")
     node = Node(options)
     if options.value is not None:
         value = os.fsencode(options.value)
