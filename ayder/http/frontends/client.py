@@ -346,7 +346,7 @@ class Client:
                     services.channel.send(wire.ErrorSent(request.principal.name, response.status, lacked_bytes))
                     response = error_response(response.error, retry_after_s=services.config.retry_after_s)
                 response.lines = request.response_lines
-                pieces += services.writer.whole(response, head_only=False, connection=b"")
+                pieces += services.writer.whole(response, head_only=False, connection=services.writer.offer)
             pending.popleft()
         if pieces:
             self._write(b"".join(pieces))

@@ -56,6 +56,7 @@ class _Frontend:
     def _progress(self, message: wire.Progress) -> None:
         self._shared.applied_index = message.applied_index
         self._services.writer.extra_headers = message.node_headers
+        self._services.writer.offer = message.pipelining_offer
 
     def _view(self, view: wire.View) -> None:
         config: Config = pickle.loads(view.config)  # noqa: S301  (from the parent process)

@@ -42,10 +42,11 @@ class View(_Message):
 
 
 class Progress(_Message):
-    """Precedes every group of messages to a frontend. ``node_headers`` are the header lines of every response."""
+    """Precedes every group of messages to a frontend. It has the ``extra_headers`` and ``offer`` of ``HeadWriter``."""
 
     applied_index: int
     node_headers: bytes
+    pipelining_offer: bytes
 
 
 class Ping(_Message):
