@@ -6,8 +6,8 @@ reads the topic must allow for three things:
 * A writer that is *behind* has unread records, so the silence of its output does not mean that the input is idle. A busy writer
   always has a few. What counts is therefore for how long they have been waiting, and the idle timeout is delayed by as much.
 * A query with windows holds a row until its window closes. The reader's watermark must not pass that row meanwhile.
-* An outer join writes an unmatched row long after newer pairs. No fixed lateness covers that, because one of the join's
-  partitions can be any distance behind the others. The reader's watermark is limited by the join's instead.
+* A join writes each pair when its second record arrives, and an unmatched row later still. No fixed lateness covers that, because
+  one of the join's partitions can be any distance behind the others. The reader's watermark is limited by the join's instead.
 
 A ``Progress`` describes all three for a topic, up to its current end. It holds for a writer's output once that writer has read
 so far, and ``_Relay`` delays it until then.
@@ -52,7 +52,7 @@ class Progress(NamedTuple):
     clock_ms: float
     """They all come from records that were written after this wall-clock time."""
     earliest_ms: float = math.inf
-    """None of them has an earlier event time. This is infinite unless they can come from an outer join."""
+    """None of them has an earlier event time. This is infinite unless they can come from a join."""
     limit_ms: float = math.inf
     """The same, but only for those that are already under way, including the rows of open windows."""
 
@@ -101,7 +101,7 @@ class _Relay:
 
         if progress.earliest_ms == math.inf:
             earliest_ms = math.inf
-        elif self._passed.earliest_ms == math.inf:  # nothing is known of the outer join's unread rows
+        elif self._passed.earliest_ms == math.inf:  # nothing is known of the join's unread rows
             earliest_ms = -math.inf
         else:
             earliest_ms = self._passed.earliest_ms
@@ -123,6 +123,7 @@ class Upstream:
         self._name = name
         self._topics = [source.topic for source in sources_of(spec)]
         self._waits_for_rows = not states_lateness(spec)
+        self._has_time_field = _has_time_field(spec)
         self._state = state
         self._pipelines_into = pipelines_into
         self._row_times_of = row_times_of
@@ -219,13 +220,14 @@ class Upstream:
     def _row_times(self, stream: Stream, spec: StreamQuery | StreamJoin) -> RowTimes:
         """Return the bounds on a writer's own rows. If it is stopped or loading, only its stored watermark is known."""
         if isinstance(spec, StreamJoin):
-            if spec.join.type == "inner":
-                return RowTimes()
-            return self._row_times_of(stream) or RowTimes(-math.inf, -math.inf)  # it may be amid a backlog of unmatched rows
+            times = self._row_times_of(stream) or RowTimes(-math.inf, -math.inf)  # it may be amid a backlog
+            if self._has_time_field and spec.join.type == "inner" and times.pending_ms < math.inf:
+                return times._replace(pending_ms=times.earliest_ms)  # the field may be the time of a pair's older record
+            return times
         if not is_grouped(spec) or writes_running_results(spec):
             return RowTimes()
-        if (times := self._row_times_of(stream)) is not None:
-            return times
+        if (known := self._row_times_of(stream)) is not None:
+            return known
         watermark_ms = progress_of(stream).watermark_ms
         return RowTimes() if watermark_ms is None else RowTimes(pending_ms=watermark_ms)
 
@@ -247,6 +249,12 @@ class Upstream:
             if next_offset < partition.next_offset:
                 unread[partition.uid] = range(next_offset, partition.next_offset)
         return unread
+
+
+def _has_time_field(spec: StreamQuery | StreamJoin) -> bool:
+    if isinstance(spec, StreamJoin):
+        return bool(spec.window.left_time_field or spec.window.right_time_field)
+    return spec.window is not None and spec.window.time_field is not None
 
 
 def _unread_of(inputs: Iterable[Input]) -> _Unread:

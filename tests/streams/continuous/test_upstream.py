@@ -168,6 +168,68 @@ async def test_an_outer_joins_unmatched_rows_are_not_late(is_filtered, is_replay
             assert {row["window"]["start_ms"]: row["count"] for row in await records(client, "out")} == expected
 
 
+def expected_times(kind, left, right):
+    """Return the two times of each row of a join on ``id``, in which partners are always close enough."""
+    left_ms, right_ms = ({event["id"]: event["at"] for event in side} for side in (left, right))
+    ids = {"inner": left_ms.keys() & right_ms, "left": left_ms, "right": right_ms, "full": left_ms | right_ms}[kind]
+    return [(left_ms.get(id_), right_ms.get(id_)) for id_ in ids]
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("arrival", ["before the queries", "at once", "partition by partition"])
+@pytest.mark.parametrize(
+    ("kind", "time_field"), [("inner", None), ("inner", "left.at"), ("left", None), ("right", None), ("full", None)]
+)
+@short_and_long("seeds", range(1), range(1, 12))
+async def test_a_window_behind_a_join_has_the_totals_of_a_backfill(kind, time_field, arrival, seeds):
+    for seed in seeds:
+        chance = random.Random(f"{kind} {arrival} {seed}")
+        left = [{"id": n, "at": START_MS + n * 1000} for n in range(40) if chance.random() < 0.9]
+        right = [{"id": n, "at": START_MS + n * 1000 + chance.randint(0, 7000)} for n in range(40) if chance.random() < 0.9]
+        right.sort(key=lambda event: event["at"])
+        uploads = [(topic, number, side[number::3]) for topic, side in (("l", left), ("r", right)) for number in range(3)]
+        chance.shuffle(uploads)
+        times = [ms[0] if time_field else max(filter(None, ms)) for ms in expected_times(kind, left, right)]
+        expected = Counter(time_ms - time_ms % 3000 for time_ms in times)
+
+        async def create_queries():
+            window = OUTER_JOIN["window"] | {"size_ms": 7000}
+            join = {"join": {"type": kind}, "window": window, "emit": {"left_fields": ["at"]}, "idle_ms": 2000}
+            await put(client, "join", OUTER_JOIN | join)
+            await put(
+                client, "q", copy("joined", "out") | {"window": {"size_ms": 3000, "time_field": time_field}, "idle_ms": 2000}
+            )
+
+        async with running() as client:
+            await create(client, "l", "r", partitions=3)
+            await create(client, "joined", partitions=chance.randint(1, 2))
+            if arrival != "before the queries":
+                await create_queries()
+            for topic, number, events in uploads:
+                await produce(client, topic, *events, partition=number)
+                if arrival == "partition by partition":
+                    await trio.sleep(0.3)
+            if arrival == "before the queries":
+                await create_queries()
+
+            await trio.sleep(35 if kind != "inner" else 20)  # the last windows close by the clock
+            assert (await client.get("/streams/q"))["late"] == 0
+            assert {row["window"]["start_ms"]: row["count"] for row in await records(client, "out")} == expected
+
+
+@pytest.mark.sampled
+async def test_a_long_inner_join_that_keeps_up_does_not_delay_windows():
+    async with running() as client:
+        await create(client, "l", "r", "joined", partitions=1)
+        await put(client, "join", OUTER_JOIN | {"join": {}, "window": OUTER_JOIN["window"] | {"size_ms": 3_600_000}})
+        await put(client, "q", copy("joined", "out") | {"window": {"size_ms": 1000}})
+        for second in range(9):
+            for topic in ("l", "r"):
+                await produce(client, topic, {"id": second, "at": START_MS + second * 1000})
+            await trio.sleep(1)
+        assert await counts(client) == [1, 1, 1]
+
+
 @pytest.mark.sampled
 @pytest.mark.parametrize(("lateness", "waits"), [({}, True), ({"allowed_lateness_ms": 0}, False)])
 async def test_the_status_names_the_outer_join_unless_the_query_states_a_lateness(lateness, waits):
