@@ -108,8 +108,11 @@ class Membership:
         return joint_vote(self.voters, self.outgoing, granted, rejected)
 
     def has_quorum(self, nodes: Collection[NodeId]) -> bool:
-        """Return whether these nodes include a majority of the voters and, during a change, of the outgoing voters too."""
-        return self.vote(nodes) is VoteResult.WON
+        """Return whether these nodes include a majority of the voters and, during a change, of the outgoing voters too.
+
+        A joining node knows no voters until it receives a membership entry.
+        """
+        return bool(self.voters) and self.vote(nodes) is VoteResult.WON
 
     # -- changes --------------------------------------------------------------------------------------------------
     def with_learner(self, node_id: NodeId, addresses: Collection[MemberAddress] = ()) -> Membership:

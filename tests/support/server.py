@@ -95,7 +95,8 @@ class Server:
         self.node_id = str(settings.pop("raft__node_id", f"chaos-{secrets.token_hex(4)}"))
         """Checked in responses, because another program may take the port of a killed server at once."""
         given = {name.replace("__", "."): str(value) for name, value in settings.items()}
-        self._settings = SMALL | {"raft.node_id": self.node_id} | ({"http.workers": FRONTENDS} if FRONTENDS else {}) | given
+        frontends = {"http.workers": FRONTENDS} if FRONTENDS and not launch.name.startswith("hypercorn") else {}
+        self._settings = SMALL | {"raft.node_id": self.node_id} | frontends | given
         self._process: subprocess.Popen[bytes] | Forked | None = None
         self._contained: list[str] = []
         directory.mkdir(parents=True, exist_ok=True)

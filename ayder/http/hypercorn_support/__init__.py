@@ -1,4 +1,4 @@
-"""Support for ``http/asgi.py`` under hypercorn: its options, its own connections and its access log.
+"""Support for ``http/asgi.py`` under hypercorn: its options, the node's settings, its own connections and its access log.
 
 Read ``hypercorn_options.py`` first.
 """

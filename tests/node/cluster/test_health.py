@@ -35,6 +35,10 @@ def test_the_fault_tolerance_is_the_most_losses_that_always_leave_a_quorum(voter
         assert assess(nodes, [half for half in (voters, outgoing) if half])["fault_tolerance"] == max(survived, default=None)
 
 
+def test_a_joining_node_that_knows_no_voters_has_no_quorum():
+    assert not Membership().has_quorum(["a"])
+
+
 @pytest.mark.parametrize(
     ("voters", "learners", "is_healthy"), [(1, 0, True), (1, 2, False), (2, 0, False), (2, 1, False), (3, 1, True)]
 )

@@ -50,8 +50,15 @@ def restore(options: argparse.Namespace, config: Config) -> list[str]:
     """
     # Peers notice that a node's data was replaced when its incarnation number grows. The current time exceeds all earlier ones.
     incarnation = time.time_ns() // 1000
-    if "://" in options.source:
-        return _restore_archive(options, config, incarnation)
+    restore_source = _restore_archive if "://" in options.source else _restore_backup
+    report = restore_source(options, config, incarnation)
+    if options.new_cluster:
+        voters = [node.id for node in config.cluster.nodes] or [config.raft.node_id]
+        report.append(f"voters of the new cluster: {', '.join(voters)}")
+    return report
+
+
+def _restore_backup(options: argparse.Namespace, config: Config, incarnation: int) -> list[str]:
     if options.until is not None:
         raise ConfigError(
             ["flag --until applies only to an archive (s3://… or file:///…); a backup holds a single point in time"]
