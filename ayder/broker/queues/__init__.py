@@ -18,6 +18,7 @@ A receive request takes these steps:
 4. The dispatcher proposes the lease, and the response is sent once it has been applied. Only the leader remembers which worker
    holds it (``leasing/recent_workers.py``).
 
+``early_leases.py`` gives a new record to a waiting request in the entry that appends it, without a selection.
 ``last_attempts.py`` dead-letters a record whose last attempt has failed. ``restrictions/memory_guard.py`` keeps the waiting
 records of all queues within the leader's memory. ``takeovers.py`` keeps a group's consumers from its queue's delayed jobs.
 

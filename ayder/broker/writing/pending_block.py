@@ -76,7 +76,7 @@ WriteId = tuple[int | None, bytes]
 For a KV write, it is ``(None, the encoded namespace and idempotency key)``.
 """
 
-_NO_DEADLINE_NS = 1 << 63
+NO_DEADLINE_NS = 1 << 63
 _NO_OP: Encoded = (KV_CLOCK_TICK, b"")
 """A command that writes nothing. It takes the place of a retry that must not enter the log."""
 
@@ -157,7 +157,7 @@ class PendingBlock:
     """For each partition uid, the run in ``_commands`` that the partition's next record may join."""
     requests: int = 0
     """The number of requests that wait for this block."""
-    next_deadline_ns: int = _NO_DEADLINE_NS
+    next_deadline_ns: int = NO_DEADLINE_NS
     """The earliest deadline of any waiter."""
     size_bytes: int = BLOCK_HEADER_BYTES
     """Approximate length of the encoded payload."""
@@ -578,7 +578,7 @@ class PendingBlock:
         """Fail waiters that are past their deadline with an unknown outcome. The block itself may still be committed."""
         if now_ns < self.next_deadline_ns:
             return
-        self.next_deadline_ns = _NO_DEADLINE_NS
+        self.next_deadline_ns = NO_DEADLINE_NS
         for waiter in self._all_waiters():
             if waiter.done:
                 continue

@@ -81,13 +81,14 @@ class Lookahead:
         self._jobs_in_epoch += 1
 
     def parameters(self, free_slots: int) -> dict[str, object]:
-        """Return the query parameters that ask for spare jobs, if any."""
+        """Return the query parameters that ask for spare jobs, and that let the node lease a job as it is written."""
+        lifetime_s = self._lifetime_s()
+        if not lifetime_s:
+            return {}
+        parameters: dict[str, object] = {"expires_ms": math.ceil(min(lifetime_s, _MAX_EXPIRES_S) * 1000)}
         jobs_in_work_s = int(self._recent_jobs - 0.5)  # the newest job has not decayed yet
         spare = min((jobs_in_work_s - 1) * free_slots, MAX_SPARE)
-        if spare <= 0 or self._jobs_in_epoch < _FIRST_JOBS or not (lifetime_s := self._lifetime_s()):
-            return {}
-        low_bits = max(0, spare.bit_length() - 3)
-        return {
-            "spare": spare >> low_bits << low_bits,  # rounded, so that the node's cache of parsed queries sees few values
-            "expires_ms": math.ceil(lifetime_s * 1000) if lifetime_s <= _MAX_EXPIRES_S else None,
-        }
+        if spare > 0 and self._jobs_in_epoch >= _FIRST_JOBS:
+            low_bits = max(0, spare.bit_length() - 3)
+            parameters["spare"] = spare >> low_bits << low_bits  # so that the node's cache of parsed queries sees few values
+        return parameters

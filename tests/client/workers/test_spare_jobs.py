@@ -69,12 +69,13 @@ def untouched_from(offset):
 )
 def test_a_slot_asks_for_what_it_can_finish_in_20_ms(seconds, slots, spare):
     lookahead = Lookahead(lambda: 60.0)
-    assert lookahead.parameters(slots) == {}
+    without_spare = {"expires_ms": 60_000}
+    assert lookahead.parameters(slots) == without_spare
     for _ in range(1000):
         lookahead.note_job(seconds)
-    assert lookahead.parameters(slots) == ({"spare": spare, "expires_ms": 60_000} if spare else {})
+    assert lookahead.parameters(slots) == without_spare | ({"spare": spare} if spare else {})
     lookahead.interrupt()
-    assert lookahead.parameters(slots) == {}
+    assert lookahead.parameters(slots) == without_spare
 
 
 @pytest.mark.slow

@@ -30,7 +30,6 @@ from ayder.http.handlers import erase, schema_values
 from ayder.http.handlers.consume import commit, several_topics
 from ayder.http.handlers.queues.jobs import MAX_JOBS
 from ayder.http.handlers.queues.routes import MAX_DURATION_MS, MAX_REASON_LENGTH, MAX_RECORDS
-from ayder.http.handlers.queues.settings import _MAX_ATTEMPTS
 from ayder.http.handlers.schedules import MIN_INTERVAL_MS
 from ayder.http.handlers.streams.continuous import MAX_STREAMS
 from ayder.http.middleware import leader_wait
@@ -38,7 +37,7 @@ from ayder.http.parsing import cursors
 from ayder.kv.api import MAX_TTL_MS
 from ayder.kv.commands import MAX_STORED_KEY_BYTES
 from ayder.model import matching
-from ayder.model.commands import MAX_PRIORITIES, MIN_PRIORITIES
+from ayder.model.commands import MAX_ATTEMPTS, MAX_PRIORITIES, MIN_PRIORITIES
 from ayder.node.monitoring.metrics import MAX_LABELS
 from ayder.raft.membership import MAX_MEMBERS
 from ayder.runtime import memory
@@ -173,7 +172,7 @@ TABLES = {
         count("Records in a receive, or receipts in a request", MAX_RECORDS),
         count("Jobs in a request to cancel, run or dead-letter them", MAX_JOBS),
         count("Jobs of a partition that are cancelled or run before the queue reaches them", in_flight.MAX_MARKS),
-        count("Highest `max_attempts`", _MAX_ATTEMPTS),
+        count("Highest `max_attempts`", MAX_ATTEMPTS),
         Row("A lease, a backoff, or the delay of a nack or release", duration(MAX_DURATION_MS)),
         Row("Delay of a produced record", duration(delays.MAX_DELAY_MS)),
         count("Characters in a `reason`", MAX_REASON_LENGTH),
