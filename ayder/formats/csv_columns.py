@@ -8,9 +8,8 @@ A numeric cell becomes a number, an empty cell ``null``, and any other cell a st
 * A long number, such as ``1,234,567,890``, is a number if the request names the format, unless the column has nothing but IP
   addresses. If the format was detected, the column must also have a shorter number with thousands separators.
 * A column that contains only true and false becomes boolean.
-* A *marker* for a missing value, such as ``NA``, does not count as text, so the numbers in its column stay numbers. On request,
-  it becomes ``null`` in a column of numbers or booleans. In a column of text it is kept, because it may be real data: NA is
-  also the country code of Namibia.
+* A *marker* for a missing value, such as ``NA``, becomes ``null`` in a column of numbers or booleans. In a column of text it
+  is kept, because it may be real data: NA is also the country code of Namibia.
 
 These rules do not apply to a column whose field in a schema has a type that decides (``csv_fields.py``).
 """
@@ -21,7 +20,7 @@ import re
 from collections.abc import Callable, Hashable, Iterable, Iterator, Sequence
 from datetime import date, timedelta
 from itertools import filterfalse
-from typing import Any, Final
+from typing import Any, Final, Literal
 
 import msgspec
 
@@ -39,6 +38,8 @@ from ayder.formats.csv_numbers import (
 
 ColumnReader = Callable[[Sequence[str]], Iterable[Any]]
 """Converts cells of one column to JSON values."""
+Missing = Literal["null", "text"]
+"""What the markers of missing values become."""
 
 _BOOLEANS: Final = {"true": True, "false": False}
 """Boolean cells in lower case. Excel writes TRUE and Python writes True."""
@@ -150,23 +151,20 @@ class Column:
         """Return an example of the text in this column, or an empty string if it has only numbers or only booleans."""
         return self._evident_text() or next((cell for cell in self._examples.values() if self._number(cell) is None), "")
 
-    def _has_missing_values(self) -> bool:
-        """Return whether the column has placeholders such as ``NA``, and otherwise only numbers or only booleans."""
-        return bool(self._marker and (self._examples or self._boolean) and not self._text())
+    def is_text(self) -> bool:
+        return bool(self._text()) or not (self._examples or self._boolean)
 
     def reader(self) -> ColumnReader:
         """Return the function that converts this column's cells."""
-        if self._text():
+        if self.is_text():
             return lambda cells: [cell or None for cell in cells]
         if self._boolean and (self._drops_markers or not self._marker):
             return lambda cells: map(_BOOLEANS.get, map(str.lower, cells))
         if not self._marker and all(is_json_number(cell) and self._number(cell) == cell for cell in self._examples.values()):
             return lambda cells: [msgspec.Raw(cell) if cell else None for cell in cells]
 
-        drops_markers = self._drops_markers and self._has_missing_values()
-
         def read(cell: str) -> Any:
-            if not cell or (drops_markers and cell.lower() in MARKERS):
+            if not cell or (self._drops_markers and cell.lower() in MARKERS):
                 return None
             digits = self._number(cell)
             return cell if digits is None else msgspec.Raw(digits)
@@ -187,12 +185,7 @@ class Column:
         text = self._text()
         long_format = long_number_format(text)
 
-        if self._has_missing_values() and not self._drops_markers:
-            yield (
-                f"{column}: {self._marker!r} looks like a missing value, and makes SQL treat the column as text; pass "
-                "missing=null to store it as null"
-            )
-        elif long_format and not _IP_ADDRESS.fullmatch(text):
+        if long_format and not _IP_ADDRESS.fullmatch(text):
             yield f"{column} has cells such as {text!r}, which stay text; if they are numbers, pass decimal={long_format}"
         elif numbers and text and not text.isdecimal():
             yield f"{column} mixes numbers with text such as {text[:MAX_QUOTED_CHARACTERS]!r}, so it is all text"

@@ -3,8 +3,11 @@
 * In a text field, a cell stays as it was written.
 * In a number field, each cell is a number in the file's format, even ``0300`` and ``+300``. Any other cell is rejected here,
   because a schema would accept the text ``1.250`` as 1.25, whatever the file's format is.
+* In an integer field, pandas' ``5.0`` is 5. A boolean field also takes PostgreSQL's ``t`` and ``f``, and MySQL's 1 and 0.
 * In a date or time field, a number is rejected, because it does not show its unit or the day from which it counts. The
   exception is a Unix time with the number of digits that the field's unit gives it between 2001 and 2286.
+
+Except in a text field, an empty cell or a marker such as ``NA`` is *missing*, and becomes ``null``.
 
 ``FieldColumn`` has the methods of ``csv_columns.Column``, which reads the other columns.
 """
@@ -18,18 +21,28 @@ from typing import Final, Literal
 
 import msgspec
 
-from ayder.formats.csv_columns import MARKERS, MAX_QUOTED_CHARACTERS, ColumnReader
+from ayder.formats.csv_columns import MARKERS, MAX_QUOTED_CHARACTERS, ColumnReader, Missing
 from ayder.formats.csv_numbers import DECIMALS, MAY_BE_NUMBER, PLAIN_FRACTION, PLAIN_INTEGER, Decimals, formal, number_reader
 
-FieldKind = Literal["text", "required text", "number", "date", "time", "timestamp", "millis", "micros", "nanos"]
-"""The types that decide how a cell is read. Required text is not nullable, so an empty cell is ``""``. The last three are
-timestamps that are stored as integers of that unit."""
+FieldKind = Literal[
+    "text", "number", "integer", "boolean", "required text", "required number", "required integer", "required boolean",
+    "date", "time", "timestamp", "millis", "micros", "nanos",
+]  # fmt: skip
+"""The types that decide how a cell is read. The last three are timestamps that are stored as integers of that unit.
+
+A required field cannot hold null. An empty cell is ``""`` in required text, and is rejected in the others.
+"""
 ANY_COLUMN: Final = ""
 """The name under which the kind of every column is given, if the schema is a map."""
 
 _UNIX_TIME_DIGITS: Final = {"millis": 13, "micros": 16, "nanos": 19}
 _NOT_FINITE: Final = ("NaN", "Infinity", "-Infinity")
 """The numbers that JSON can only write as text."""
+_BOOLEANS: Final = {"true": True, "t": True, "1": True, "false": False, "f": False, "0": False}
+_ZERO_FRACTION: Final = re.compile(r"\.(?!000\Z)0+\Z")
+"""Three zeros are excluded, because they could be a group of thousands."""
+_SQL_TIMESTAMP: Final = re.compile(r"([0-9-]{10}) ([0-9:.]+(?:Z|[-+][0-9]{2}))(:[0-9]{2})?")
+"""A time with a zone, as pandas and databases write it. PostgreSQL omits the minutes of a whole offset."""
 _READERS: Final = {number_format: number_reader(number_format, reads_long_numbers=True) for number_format in DECIMALS}
 
 
@@ -42,22 +55,32 @@ class FieldMismatch(ValueError):
         super().__init__(f"line {line}: column {self.column!r}: {self.reason}")
 
 
-def field_column(name: str, kind: FieldKind, *, drops_markers: bool) -> FieldColumn:
-    if kind in ("text", "required text"):
-        return FieldColumn(name, kind, drops_markers=False)
-    return (_NumberColumn if kind == "number" else _TimeColumn)(name, kind, drops_markers=drops_markers)
+def field_column(name: str, kind: FieldKind, missing: Missing | None) -> FieldColumn:
+    classes = {"text": FieldColumn, "number": _NumberColumn, "integer": _NumberColumn, "boolean": _BooleanColumn}
+    return classes.get(kind.removeprefix("required "), _TimeColumn)(name, kind, missing)
 
 
 class FieldColumn:
     """A column for a text field, and the base class of the others."""
 
-    def __init__(self, name: str, kind: FieldKind, *, drops_markers: bool) -> None:
+    def __init__(self, name: str, kind: FieldKind, missing: Missing | None) -> None:
         self.name = name
-        self._kind = kind
-        self._drops_markers = drops_markers
+        self._kind = kind.removeprefix("required ")
+        self._is_required = kind != self._kind
+        self._missing = missing
 
     def _is_missing(self, cell: str) -> bool:
-        return not cell or (self._drops_markers and cell.lower() in MARKERS)
+        if cell == "NaN" and self._kind == "number":  # a value that the field can hold
+            return self._missing == "null"
+        return not cell or (self._missing != "text" and cell.lower() in MARKERS)
+
+    def _require_value(self, cell: str, cells: Sequence[str], lines: Sequence[int]) -> None:
+        if self._is_required and self._is_missing(cell):
+            problem = "is a missing value, which this field would store as 0 or false; fill it in, or declare the field optional"
+            raise FieldMismatch(self.name, lines[cells.index(cell)], cell, problem)
+
+    def is_text(self) -> bool:
+        return self._kind == "text"
 
     def observe(self, cells: Sequence[str], lines: Sequence[int]) -> None:
         """Look at the next cells. ``lines`` has the line number of each. May raise ``FieldMismatch``."""
@@ -66,7 +89,7 @@ class FieldColumn:
         return ()
 
     def is_text_in_any_format(self) -> bool:
-        return self._kind != "number"
+        return self._kind not in ("number", "integer")
 
     def set_format(self, number_format: Decimals, *, is_detected: bool) -> None:
         """Set the file's number format. May raise ``FieldMismatch``."""
@@ -78,14 +101,14 @@ class FieldColumn:
         return iter(())
 
     def reader(self) -> ColumnReader:
-        if self._kind == "required text":
+        if self._is_required:
             return lambda cells: cells
         return lambda cells: [cell or None for cell in cells]
 
 
 class _NumberColumn(FieldColumn):
-    def __init__(self, name: str, kind: FieldKind, *, drops_markers: bool) -> None:
-        super().__init__(name, kind, drops_markers=drops_markers)
+    def __init__(self, name: str, kind: FieldKind, missing: Missing | None) -> None:
+        super().__init__(name, kind, missing)
         self._misfits: dict[Decimals, tuple[int, str]] = {}
         """For each format, the first cell that is not a number in it, after its line. The format is known only at the end."""
         self._is_plain = True
@@ -93,11 +116,13 @@ class _NumberColumn(FieldColumn):
         self._number = _READERS["json"]
 
     def observe(self, cells: Sequence[str], lines: Sequence[int]) -> None:
-        unusual: Iterable[str] = filterfalse(PLAIN_INTEGER.fullmatch, filter(None, dict.fromkeys(cells)))
+        unusual: Iterable[str] = filterfalse(PLAIN_INTEGER.fullmatch, dict.fromkeys(cells))
         if "comma" in self._misfits:  # these fit the other formats
             unusual = filterfalse(PLAIN_FRACTION.fullmatch, unusual)
         for cell in unusual:
-            self._is_plain = self._is_plain and bool(PLAIN_FRACTION.fullmatch(cell))
+            self._require_value(cell, cells, lines)
+            if cell and not (self._kind == "number" and PLAIN_FRACTION.fullmatch(cell)):
+                self._is_plain = False
             if self._is_missing(cell) or cell in _NOT_FINITE:
                 continue
             number = formal(cell)
@@ -113,9 +138,7 @@ class _NumberColumn(FieldColumn):
         if number_format not in self._misfits:
             return
         line, cell = self._misfits[number_format]
-        if cell.lower() in MARKERS:
-            problem = "is not a number, which its field needs; pass missing=null to store it as null"
-        elif MAY_BE_NUMBER.fullmatch(cell):
+        if MAY_BE_NUMBER.fullmatch(cell):
             problem = f"is not a number with decimal={number_format}, and its field needs one"
         else:
             problem = "is not a number, which its field needs"
@@ -130,12 +153,25 @@ class _NumberColumn(FieldColumn):
         if self._is_missing(cell):
             return None
         digits = self._number(formal(cell))
-        return cell if digits is None else msgspec.Raw(digits)
+        if digits is None:
+            return cell
+        return msgspec.Raw(_ZERO_FRACTION.sub("", digits) if self._kind == "integer" else digits)
+
+
+class _BooleanColumn(FieldColumn):
+    def observe(self, cells: Sequence[str], lines: Sequence[int]) -> None:
+        for cell in dict.fromkeys(cells):
+            self._require_value(cell, cells, lines)
+            if cell.lower() not in _BOOLEANS and not self._is_missing(cell):
+                raise FieldMismatch(self.name, lines[cells.index(cell)], cell, "is not a boolean, which its field needs")
+
+    def reader(self) -> ColumnReader:
+        return lambda cells: map(_BOOLEANS.get, map(str.lower, cells))
 
 
 class _TimeColumn(FieldColumn):
-    def __init__(self, name: str, kind: FieldKind, *, drops_markers: bool) -> None:
-        super().__init__(name, kind, drops_markers=drops_markers)
+    def __init__(self, name: str, kind: FieldKind, missing: Missing | None) -> None:
+        super().__init__(name, kind, missing)
         digits = _UNIX_TIME_DIGITS.get(kind)
         self._is_unix_time = re.compile(f"[1-9][0-9]{{{digits - 1}}}" if digits else "(?!)").fullmatch
 
@@ -159,4 +195,7 @@ class _TimeColumn(FieldColumn):
     def _read(self, cell: str) -> int | str | None:
         if self._is_missing(cell):
             return None
+        if self._kind == "timestamp" and (match := _SQL_TIMESTAMP.fullmatch(cell)):  # Protobuf takes only RFC 3339
+            minutes = match[3] or ("" if cell.endswith("Z") else ":00")
+            return f"{match[1]}T{match[2]}{minutes}"
         return int(cell) if self._is_unix_time(cell) else cell

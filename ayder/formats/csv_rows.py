@@ -6,6 +6,8 @@ or ``csv_fields`` if the topic has a schema.
 The file is read twice, first to validate it and infer the column types, so only a *block* of rows is in memory at a
 time. A block is handled column by column, which keeps most loops over cells out of Python. The format is RFC 4180, plus the
 semicolons, tabs and ``sep=;`` line that Excel writes in locales with a decimal comma.
+
+Blanks around a cell are *padding*, and are removed. Blanks inside its quotes are part of a text, but not of a number.
 """
 
 from __future__ import annotations
@@ -17,12 +19,12 @@ import sys
 from collections import Counter
 from collections.abc import Callable, Generator, Iterator, Mapping, Sequence
 from contextlib import contextmanager
-from itertools import chain, islice, repeat
+from itertools import chain, islice, product, repeat
 from typing import Final, NamedTuple
 
 import msgspec
 
-from ayder.formats.csv_columns import Column, ColumnReader
+from ayder.formats.csv_columns import Column, ColumnReader, Missing
 from ayder.formats.csv_fields import ANY_COLUMN, FieldColumn, FieldKind, field_column
 from ayder.formats.csv_numbers import ClueFinder, Decimals, detect_format
 from ayder.formats.text_encoding import decode_text
@@ -31,7 +33,8 @@ from ayder.model.work_meter import UNMETERED, WorkMeter
 _DELIMITERS: Final = "\t|;,"
 """Candidate delimiters in order of preference. Those that are rarer in ordinary text come first."""
 _BLANKS: Final = " \t\u00a0"
-"""Padding that is stripped from cells."""
+_PADDING_MARK: Final = "\ud800"
+"""Marks blanks that are padding unless they are inside quotes. It is a surrogate, which decoded text never has."""
 _CELL: Final = "x"
 """Placeholder for a quoted cell while delimiters are counted."""
 _QUOTED: Final = re.compile(r'"(?:[^"]++|"")*+"?')
@@ -72,13 +75,13 @@ def csv_objects(
     meter: WorkMeter = UNMETERED,
     warn: Callable[[str], object] = lambda _text: None,
     *,
-    drops_markers: bool = False,
+    missing: Missing | None = None,
     kinds: Mapping[str, FieldKind] | None = None,
     on_row: Callable[[int], object] | None = None,
 ) -> Iterator[bytes]:
     """Return up to ``max_rows`` data rows as JSON objects.
 
-    ``decimals`` selects the number format, and ``drops_markers`` turns markers of missing values, such as ``NA``, into ``null``.
+    ``decimals`` selects the number format, and ``missing`` says what markers such as ``NA`` become, by default ``null``.
     ``kinds`` describes the fields of the topic's schema. ``on_row`` is called with the number of a
     row's last line, just before the row is yielded.
 
@@ -99,9 +102,9 @@ def csv_objects(
     names, blocks = _table(source, max_rows)
     kinds = kinds or {}
     columns = [
-        field_column(name, kind, drops_markers=drops_markers)
+        field_column(name, kind, missing)
         if (kind := kinds.get(name, kinds.get(ANY_COLUMN)))
-        else Column(name, is_strict=decimals == "json", drops_markers=drops_markers)
+        else Column(name, is_strict=decimals == "json", drops_markers=missing != "text")
         for name in names
     ]
     _settle_columns(columns, blocks, source, decimals)
@@ -111,7 +114,16 @@ def csv_objects(
     if len(warnings) > _MAX_WARNINGS:
         warn(f"there are {len(warnings) - _MAX_WARNINGS} more warnings like these")
     _, blocks = _table(_Rows(text, delimiter, lines_before, meter), max_rows)
-    return _objects(blocks, names, [column.reader() for column in columns], on_row)
+    return _objects(blocks, names, list(map(_reader_of, columns)), on_row)
+
+
+def _reader_of(column: Column | FieldColumn) -> ColumnReader:
+    read = column.reader()
+    return read if column.is_text() else lambda cells: read(_stripped(cells))
+
+
+def _stripped(cells: Sequence[str]) -> list[str]:
+    return list(map(str.strip, cells, repeat(_BLANKS)))
 
 
 def _settle_columns(
@@ -120,7 +132,7 @@ def _settle_columns(
     """Show all rows to the columns, and give them the number format. Raise ``ValueError`` for an ambiguous number or date."""
     finder = ClueFinder(source.delimiter)
     for block in blocks:
-        for position, (column, cells) in enumerate(zip(columns, block.columns, strict=True)):
+        for position, (column, cells) in enumerate(zip(columns, map(_stripped, block.columns), strict=True)):
             column.observe(cells, block.lines)
             if decimals is None:
                 finder.observe(position, column.possible_clues(cells), block.lines)
@@ -165,7 +177,10 @@ def _delimiter(text: str) -> str:
 
 
 class _Rows:
-    """Iterates over the rows that are not blank. Their cells still have their padding.
+    """Iterates over the rows that are not blank.
+
+    ``csv.reader`` does not say which cells were quoted. So ``_PADDING_MARK`` is put between a blank and the delimiter or line
+    break next to it. A cell that then starts or ends with the mark had no quotes, because a quote would have come in between.
 
     ``csv.reader`` holds the GIL until it has parsed a whole line, so a long line is passed to it in pieces that end after a
     delimiter. If a piece ends inside a quoted cell, the reader continues with the next one. Otherwise it returns the cells so far
@@ -175,10 +190,14 @@ class _Rows:
     def __init__(self, text: str, delimiter: str, lines_before: int, meter: WorkMeter) -> None:
         self.delimiter = delimiter
         self.has_quoted_list = False
-        """Whether the text so far has a cell such as ``"2,2"``. ``csv.reader`` does not say which cells were quoted."""
+        """Whether the text so far has a cell such as ``"2,2"``."""
         self.meter = meter
         self._line_shift = lines_before
         self._is_partial = False
+        self._has_marks = False
+        self._blanks = _BLANKS.replace(delimiter, "")
+        spaces = " *+" if " " in self._blanks else ""  # the reader itself skips these, unless another blank follows them
+        self._before_leading_blanks = re.compile(rf"(?<![^{re.escape(delimiter)}\r\n])(?={spaces}[{self._blanks}])")
         self._source = self._chunks(text, delimiter)
         self._reader = csv.reader(chain.from_iterable(self._source), delimiter=delimiter, skipinitialspace=True, strict=True)
 
@@ -195,7 +214,7 @@ class _Rows:
             after = start + _CHUNK_CHARACTERS
             match = boundary.search(text, after, after + _MAX_CELL_CHARACTERS)
             end = min(len(text), after + _MAX_CELL_CHARACTERS) if match is None else match.end()
-            lines = io.StringIO(text[start:end], newline="").readlines()
+            lines = io.StringIO(self._with_marks(text[start:end]), newline="").readlines()
             self.has_quoted_list = self.has_quoted_list or bool(_QUOTED_LIST.search(text, start, end))
             self.meter.spend(len(lines) + (end - start) // 16)  # estimated microseconds
             ends_at_line_break = match is not None and match[1] is None
@@ -211,6 +230,16 @@ class _Rows:
                 self._line_shift -= 1  # the reader counts both pieces of the line
             start = end
 
+    def _with_marks(self, chunk: str) -> str:
+        marked = chunk + _PADDING_MARK if chunk[-1] in self._blanks else chunk
+        for blank, end in product(self._blanks, (self.delimiter, "\r", "\n")):
+            marked = marked.replace(blank + end, blank + _PADDING_MARK + end)
+        if any(blank in chunk for blank in self._blanks.lstrip(" ")):
+            marked = self._before_leading_blanks.sub(_PADDING_MARK, marked)
+        self._has_marks = self._has_marks or len(marked) > len(chunk)
+        self.meter.spend(len(marked) - len(chunk))
+        return marked
+
     def __iter__(self) -> Iterator[list[str]]:
         try:
             yield from self._rows()
@@ -220,6 +249,8 @@ class _Rows:
     def _rows(self) -> Iterator[list[str]]:
         earlier = list[str]()
         for row in filter(None, self._reader):
+            if self._has_marks:
+                row[:] = [_without_padding(cell) if _PADDING_MARK in cell else cell for cell in row]
             if self._is_partial:
                 earlier += row[:-1]  # after the final delimiter, the reader adds an empty cell that is not in the file
                 _require_width(earlier)
@@ -228,8 +259,14 @@ class _Rows:
                 row[:0] = earlier
                 earlier = []
                 _require_width(row)
-            if row[0].strip() or any(map(str.strip, row)):
+            if row[0].strip() or any(map(str.strip, row)) or " " in "".join(row):
                 yield row
+
+
+def _without_padding(cell: str) -> str:
+    was_unquoted = _PADDING_MARK in (cell[0], cell[-1])
+    text = cell.replace(_PADDING_MARK, "")
+    return text.strip(_BLANKS) if was_unquoted else text
 
 
 def _require_width(row: list[str]) -> None:
@@ -245,7 +282,7 @@ class _Block(NamedTuple):
 
     lines: list[int]
     """The number of each row's last line."""
-    columns: Iterator[list[str]]
+    columns: Iterator[Sequence[str]]
     """The cells of each column, without padding."""
 
 
@@ -275,10 +312,10 @@ def _blocks(source: _Rows, rows: Iterator[list[str]], names: list[str]) -> Itera
         yield _Block(lines, _columns(block, source.meter))
 
 
-def _columns(rows: list[list[str]], meter: WorkMeter) -> Iterator[list[str]]:
+def _columns(rows: list[list[str]], meter: WorkMeter) -> Iterator[Sequence[str]]:
     for cells in zip(*rows, strict=True):
         meter.spend(2 + len(cells))  # this includes the caller's work on the column
-        yield list(map(str.strip, cells, repeat(_BLANKS)))
+        yield cells
 
 
 @contextmanager
@@ -291,6 +328,8 @@ def _naming_line(source: _Rows) -> Iterator[None]:
 
 def _header(row: list[str]) -> list[str]:
     names = [name.strip() for name in row]
+    if not any(names):
+        raise ValueError("the first line must name every column")
     while not names[-1]:
         names.pop()
     # pandas and R do not name the columns of row labels. Several empty cells before a single name are more likely a title.

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import re
 from collections import defaultdict
+from collections.abc import Container
 from typing import Any, Final, cast
 
 from ayder.formats.csv_fields import ANY_COLUMN, FieldKind
@@ -11,13 +12,15 @@ from ayder.schemas.avro.logical_types import logical_type
 from ayder.schemas.avro.names import Definitions, definitions, kind_of, resolved
 from ayder.schemas.avro.validation import checked_schema
 
-_PROTOBUF: Final[dict[str, FieldKind]] = {"int64": "number", "uint64": "number", "double": "number", "timestamp": "timestamp"}
+_PROTOBUF: Final[dict[str, FieldKind]] = {
+    "int64": "integer", "uint64": "integer", "double": "number", "boolean": "boolean", "timestamp": "timestamp",
+}  # fmt: skip
 _AVRO_TEXT: Final = frozenset({"string", "bytes", "enum", "fixed", "uuid"})
 _AVRO_NUMBERS: Final = frozenset({"int", "long", "float", "double"})
 
 
-def protobuf_kinds(value_type: Any, *, is_encoded: bool) -> dict[str, FieldKind]:
-    """Return the kinds for a message. ``value_type`` is its description by ``versions/field_types.py``.
+def protobuf_kinds(value_type: Any, without_presence: Container[str], *, is_encoded: bool) -> dict[str, FieldKind]:
+    """Return the kinds for a message. The first two arguments are its description by ``versions/field_types.py``.
 
     That describes an enum as a string. Text fields therefore have a kind only if each row ``is_encoded``, or an enum's number
     would be stored as a string.
@@ -25,6 +28,9 @@ def protobuf_kinds(value_type: Any, *, is_encoded: bool) -> dict[str, FieldKind]
     types = value_type.get("struct", {}) if isinstance(value_type, dict) else {}
     known: dict[str, FieldKind] = {**_PROTOBUF, "string": "text"} if is_encoded else _PROTOBUF
     kinds = {name: known[kind] for name, kind in types.items() if isinstance(kind, str) and kind in known}
+    for name, kind in kinds.items():
+        if name in without_presence and kind != "text":
+            kinds[name] = cast(FieldKind, f"required {kind}")
     return {_json_name(name): kind for name, kind in kinds.items() if _json_name(name) not in types} | kinds
 
 
@@ -67,6 +73,10 @@ def _avro_kind(branches: list[Any]) -> FieldKind | None:
         return cast(FieldKind, times.pop()) if len(times) == 1 else "timestamp"
     if names - {"null"} <= _AVRO_TEXT:
         return "required text" if "string" in names and "null" not in names else "text"
+    if names - {"null"} == {"boolean"}:
+        return "boolean"
+    if names - {"null"} <= {"int", "long"}:
+        return "integer"
     if names - {"null"} <= _AVRO_NUMBERS or ("decimal" in names and "string" not in names):
         return "number"
     return None

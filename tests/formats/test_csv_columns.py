@@ -27,14 +27,12 @@ def test_numbers_as_people_write_them():
 
 
 @pytest.mark.parametrize("marker", ["NA", "#N/A", "NULL", "nan", "\\N", "-", "."])
-def test_a_marker_among_numbers_or_booleans_gets_a_warning_or_becomes_null(marker):
+def test_a_marker_among_numbers_or_booleans_becomes_null(marker):
     for cell, kept, converted in (("9", 9, 9), ("TRUE", "TRUE", True)):
-        values, warning = read("x1", [cell, marker])
-        assert values == [kept, marker]
-        assert repr(marker) in warning and "missing=null" in warning
-        assert read("x1", [cell, marker], drops_markers=True) == ([converted, None], "")
-    assert read("country", ["DE", marker], drops_markers=True) == (["DE", marker], "")
-    assert read("mass", ["9", marker], "json") == ([9, marker], "")
+        assert read("x1", [cell, marker], missing="text") == ([kept, marker], "")
+        assert read("x1", [cell, marker]) == ([converted, None], "")
+    assert read("country", ["DE", marker]) == (["DE", marker], "")
+    assert read("mass", ["9", marker], "json") == ([9, None], "")
 
 
 def test_informal_numbers_never_make_a_file_ambiguous():
@@ -83,7 +81,7 @@ def test_numbers_of_every_length_are_read_in_a_given_format(number_format, sign,
 def test_a_long_number_needs_a_shorter_one_if_the_format_is_detected(number_format):
     short, long = (in_format(cell, number_format) for cell in ("931,800,000.5", "1,234,567,890"))
     assert read("n", [short, long]) == ([931_800_000.5, 1_234_567_890], "")
-    assert read("n", [long, "NA", short], drops_markers=True) == ([1_234_567_890, None, 931_800_000.5], "")
+    assert read("n", [long, "NA", short]) == ([1_234_567_890, None, 931_800_000.5], "")
     assert read("n", [long, short, "12 kg"])[0] == [long, short, "12 kg"]
 
     for others in ([], ["7"]):
@@ -167,7 +165,7 @@ def test_skipping_uninformative_cells_changes_no_record_warning_or_error(seed, m
     for _ in range(30):
         data = random_file(chance, [*NUMBERS, *WITH_COMMAS, *OTHER_CELLS, "NA"])
         decimals = chance.choice([None, None, *csv_numbers.DECIMALS])
-        options = {"drops_markers": chance.random() < 0.3, "kinds": chance.choice([None, {"a": "number"}, {"a": "date"}])}
+        options = {"missing": chance.choice([None, "text"]), "kinds": chance.choice([None, {"a": "number"}, {"a": "date"}])}
         with monkeypatch.context() as patched:
             patched.setattr(csv_rows, "_BLOCK_ROWS", chance.randint(1, 3))
             fast = outcome(data, decimals, **options)

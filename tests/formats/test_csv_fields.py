@@ -40,7 +40,7 @@ def test_a_number_is_read_as_it_was_meant_and_only_a_detected_format_can_fail(se
             assert "decimal=" in str(error)
 
 
-@pytest.mark.parametrize("cell", ["offen", "12.50", "1.2.3", "+-5", "5 €", "NA"])
+@pytest.mark.parametrize("cell", ["offen", "12.50", "1.2.3", "+-5", "5 €"])
 def test_a_number_field_rejects_any_other_cell(cell):
     with pytest.raises(ValueError, match=r"line 3: column 'a': .* is not a number"):
         read("number", ["1.250", cell], "comma")
@@ -51,5 +51,20 @@ def test_exponents_and_numbers_that_json_writes_as_text():
 
 
 @pytest.mark.parametrize(("kind", "cell", "value"), [("number", "07", 7), ("date", "2026-03-01", "2026-03-01")])
-def test_markers_become_null_on_request(kind, cell, value):
-    assert read(kind, [cell, "#N/A", "."], drops_markers=True) == [value, None, None]
+def test_markers_become_null(kind, cell, value):
+    assert read(kind, [cell, "#N/A", "."]) == [value, None, None]
+
+
+def test_quoted_spaces_are_part_of_a_text_but_not_of_a_number():
+    assert read("text", ['" a "', '" "', " a "]) == [" a ", " ", "a"]
+    assert read("number", ['" 1,5 "', '" "']) == [Decimal("1.5"), None]
+    assert list(csv_objects(b'a,b\n" 1,234.50 "," x"\n" "," "\n', 9)) == [b'{"a":1234.50,"b":" x"}', b'{"a":null,"b":" "}']
+
+
+def test_nan_is_missing_in_an_integer_field_or_on_request():
+    assert read("integer", ["NaN"]) == read("number", ["NaN"], missing="null") == [None]
+
+
+def test_only_a_fraction_of_zeros_that_cannot_be_thousands_is_dropped():
+    rows = csv_objects(b"a\n5.0\n5.00\n5.000\n5.50\n", 9, kinds={"a": "integer"})
+    assert list(rows) == [b'{"a":5}', b'{"a":5}', b'{"a":5.000}', b'{"a":5.50}']

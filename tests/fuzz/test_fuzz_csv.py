@@ -6,11 +6,13 @@ import csv
 import io
 import json
 from decimal import Decimal
+from unittest import mock
 
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from ayder.formats import csv_rows
 from ayder.formats.csv_rows import csv_objects
 from tests.fuzz.damage import joined
 from tests.support.drawn import drawn
@@ -21,6 +23,8 @@ PIECES = joined(
 )
 TEXTS = st.text('ab,;\t|"\r\né😀 ', max_size=5).map(lambda inner: f"x{inner}x")
 """Cells that are neither numbers nor trimmed."""
+CELLS = st.text('a,;\t|"\r\n\u00a0  ', max_size=6)
+PADDING = st.text(" \t\u00a0", max_size=2)
 
 
 @pytest.mark.slow
@@ -50,6 +54,31 @@ def test_it_reads_what_the_csv_module_writes(rows, delimiter, quoting, encoding)
     csv.writer(file, delimiter=delimiter, quoting=quoting).writerows([names, *rows])
     found = [json.loads(row, parse_float=Decimal) for row in csv_objects(file.getvalue().encode(encoding), 10)]
     assert found == [dict(zip(names, row, strict=True)) for row in rows]
+
+
+@pytest.mark.slow
+@drawn(300)
+@given(
+    st.lists(st.lists(st.tuples(PADDING, CELLS, PADDING, st.booleans()), min_size=2, max_size=2), min_size=1, max_size=4),
+    st.sampled_from(",;\t|"),
+    st.integers(1, 30),
+)
+def test_blanks_are_text_inside_quotes_and_padding_outside(rows, delimiter, chunk_characters):
+    lines, expected = [f"sep={delimiter}", delimiter.join(["id", "a", "b"])], []
+    for row in rows:
+        cells, values = ["x"], []
+        for before, text, after, is_quoted in row:
+            if is_quoted:
+                cells.append(" " * len(before) + '"' + text.replace('"', '""') + '"')
+                values.append(text or None)
+            else:
+                bare = "".join(character for character in text if character not in f"{delimiter}\r\n").lstrip('" \t\u00a0')
+                cells.append((before + bare + after).replace(delimiter, ""))
+                values.append(bare.strip(" \t\u00a0") or None)
+        lines.append(delimiter.join(cells))
+        expected.append(dict(zip(["id", "a", "b"], ["x", *values], strict=True)))
+    with mock.patch.object(csv_rows, "_CHUNK_CHARACTERS", chunk_characters):
+        assert list(map(json.loads, csv_objects("\n".join(lines).encode(), 10))) == expected
 
 
 @drawn(40)

@@ -47,6 +47,12 @@ def type_of(content: SchemaContent) -> FieldType:
     return walk.message(root, enclosing=())
 
 
+def fields_without_presence(content: SchemaContent) -> list[str]:
+    """Return the top-level scalars of a Protobuf message that cannot be absent, so that null is stored as 0, false or ""."""
+    root = root_message(content.compiled, content.message) if content.type == "proto" else None
+    return [] if root is None else [field.name for field in root.fields if not (field.has_presence or field.is_repeated)]
+
+
 def split_container(field_type: dict[str, Any]) -> tuple[str, Any]:
     """Return the only key of a struct, list or map type, and its value: the struct's fields, or else the type of the items."""
     return next(iter(field_type.items()))

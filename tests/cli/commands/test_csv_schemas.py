@@ -17,6 +17,7 @@ TIME = {"type": "int", "logicalType": "time-millis"}
 MILLIS = {"type": "long", "logicalType": "timestamp-millis"}
 MICROS = {"type": "long", "logicalType": "timestamp-micros"}
 LOCAL = {"type": "long", "logicalType": "local-timestamp-millis"}
+IMPORTS = 'import "google/protobuf/timestamp.proto";'
 PATHS = ["--csv", "--csv --encode", "format=csv"]
 _numbers = count()
 
@@ -31,7 +32,7 @@ def new_topic(client, field_type, **setting):
     """Create a topic whose records have the text field ``id`` and the field ``x``. A ``str`` is a Protobuf declaration."""
     name = f"typed{next(_numbers)}"
     if isinstance(field_type, str):
-        schema = {"type": "proto", "schema": f'syntax = "proto3"; message M {{ string id = 1; {field_type} x = 2; }}'}
+        schema = {"type": "proto", "schema": f'syntax = "proto3"; {IMPORTS} message M {{ string id = 1; {field_type} x = 2; }}'}
     else:
         fields = [{"name": "id", "type": "string"}, {"name": "x", "type": field_type}]
         schema = {"type": "avro", "schema": {"type": "record", "name": "R", "fields": fields}}
@@ -54,7 +55,7 @@ def load(cli, client, path, field_type, cells, decimal=None):
         flags = ("--decimal", decimal) if decimal else ()
         error = cli("produce", topic, *path.split(), *flags, "--batch", "1", "-q", stdin=body).err
     export = client.api("GET", f"/broker/topics/{topic}/export").body
-    return [json.loads(line, parse_float=Decimal)["x"] for line in export.splitlines()], error
+    return [json.loads(line, parse_float=Decimal).get("x") for line in export.splitlines()], error
 
 
 @pytest.mark.parametrize("path", PATHS)
@@ -96,6 +97,51 @@ def test_a_unix_time_in_the_unit_of_its_field_is_stored(cli, client, path):
 @pytest.mark.parametrize("path", PATHS)
 def test_digits_stay_text_in_an_avro_string(cli, client, path):
     assert load(cli, client, path, {"type": "string"}, ["1", "1.10"]) == (["1", "1.10"], "")
+
+
+WRITTEN = {
+    "pandas' integers": ([["null", "long"], "optional int32"], ["5.0", "", "-70.0"], [5, None, -70]),
+    "pandas' integers with a decimal comma": ([["null", "int"], "optional int32"], ['"5,0"', '""'], [5, None]),
+    "R's integers": ([["null", "long"], "optional int32"], ["5", "NA"], [5, None]),
+    "pandas' booleans": ([["null", "boolean"], "optional bool"], ["True", "", "False"], [True, None, False]),
+    "PostgreSQL's booleans": ([["null", "boolean"], "optional bool"], ["t", "", "f"], [True, None, False]),
+    "MySQL's booleans": ([["null", "boolean"], "optional bool"], ["1", "\\N", "0"], [True, None, False]),
+    "R's booleans": ([["null", "boolean"], "optional bool"], ["TRUE", "NA", "FALSE"], [True, None, False]),
+    "pandas' and PostgreSQL's times": (
+        [["null", MILLIS], "google.protobuf.Timestamp"],
+        ["2026-03-01 10:00:00.500+00:00", "2026-03-01 15:30:00.5+05:30", "2026-03-01 10:00:00.5+00", ""],
+        [*["2026-03-01T10:00:00.500Z"] * 3, None],
+    ),
+}
+"""Fields in Avro and in Protobuf, cells as a program writes them, and their values."""
+
+
+@pytest.mark.parametrize("path", PATHS)
+@pytest.mark.parametrize("writer", WRITTEN)
+def test_a_field_takes_what_programs_write(cli, client, path, writer):
+    field_types, cells, values = WRITTEN[writer]
+    for field_type in field_types:
+        assert load(cli, client, path, field_type, cells) == (values, "")
+
+
+@pytest.mark.parametrize("path", PATHS)
+@pytest.mark.parametrize("cell", ["", "NA"])
+@pytest.mark.parametrize("field_type", ["double", "int64", "bool", {"type": "double"}], ids=str)
+def test_a_missing_value_never_becomes_zero(cli, client, path, cell, field_type):
+    values, error = load(cli, client, path, field_type, [cell])
+    assert values == []
+    assert "declare the field optional" in error or "null" in error or "expected a value" in error
+
+
+@pytest.mark.parametrize("path", PATHS)
+@pytest.mark.parametrize(
+    ("field_type", "cell"),
+    [("int32", "5.5"), ("bool", "2"), ("bool", "yes"), ("google.protobuf.Timestamp", "2026-03-01 10:00:00")],
+)
+def test_nothing_else_is_guessed(cli, client, path, field_type, cell):
+    values, error = load(cli, client, path, field_type, [cell])
+    assert values == []
+    assert error
 
 
 def test_the_number_of_a_protobuf_enum_is_not_stored_as_a_string(cli, client):

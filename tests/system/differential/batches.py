@@ -125,9 +125,11 @@ def generate(random):
     text = KINDS[kind](random) + random.choice(["", "\n"])
     text = text.replace("\n", random.choice(["\n", "\n", "\r\n"]))
     body = text.encode(random.choice([*["utf-8"] * 4, "utf-8-sig", "utf-16"]))
+    if kind == "CSV file" and '" padded "' in text:
+        kind = "CSV file with quoted spaces"
     if kind == "log" and "  " in text.splitlines():
         kind = "log with a line of spaces"
-    content_type = "text/csv" if kind == "CSV file" else random.choice(CONTENT_TYPES)
+    content_type = "text/csv" if kind.startswith("CSV") else random.choice(CONTENT_TYPES)
     return Case(kind, body, content_type, has_key_field=random.random() < 0.15, neighbour=random.choice(list(NEIGHBOURS)))
 
 
@@ -156,7 +158,7 @@ def _send_neighbour(node, topic, name):
 
 def _post(node, case):
     """Send the case over HTTP, and return the error or ``None``."""
-    parameters = ["format=csv"] * (case.kind == "CSV file") + ["key_field=id"] * case.has_key_field
+    parameters = ["format=csv"] * case.kind.startswith("CSV") + ["key_field=id"] * case.has_key_field
     return _request(node, f"batches/produce-ndjson?{'&'.join(parameters)}", {"Content-Type": case.content_type}, case.body)
 
 
@@ -169,7 +171,7 @@ def _request(node, target, headers, body):
 
 def _pipe(node, case):
     """Send the case with the command line, and return the error or ``None``."""
-    flags = ["--csv"] * (case.kind == "CSV file") + ["--key-field=id"] * case.has_key_field
+    flags = ["--csv"] * case.kind.startswith("CSV") + ["--key-field=id"] * case.has_key_field
     with tempfile.TemporaryFile("w+") as file, mock.patch("sys.stdin", file), contextlib.redirect_stderr(io.StringIO()) as errors:
         file.buffer.write(case.body)
         file.seek(0)

@@ -1,6 +1,7 @@
 """What a release did with a case, and the rule by which this checkout is compared with the previous release."""
 
 import re
+from functools import reduce
 from typing import Any, NamedTuple
 
 
@@ -25,9 +26,19 @@ class Difference(NamedTuple):
             return False
         if not re.search(entry.get("was", ""), str(self.expected.result)):
             return False
+        if "replace" in entry:
+            return self.actual.is_accepted and str(self.actual.result) in _replaced(str(self.expected.result), entry["replace"])
         if "error" not in entry:
             return self.actual.is_accepted
         return not self.actual.is_accepted and bool(re.search(entry["error"], str(self.actual.result)))
+
+
+def _replaced(text, groups):
+    """Return the texts that result from applying any of these groups of replacements."""
+    texts = [text]
+    for pairs in groups:
+        texts += [reduce(lambda result, pair: re.sub(*pair, result), pairs, text) for text in texts]
+    return texts
 
 
 def differences(actual_steps, expected_steps, *, is_stateful):

@@ -24,6 +24,7 @@ from typing import NamedTuple
 
 import msgspec
 
+from ayder.formats.csv_columns import Missing
 from ayder.formats.csv_fields import FieldKind, FieldMismatch
 from ayder.formats.csv_numbers import Decimals
 from ayder.formats.csv_rows import csv_objects
@@ -308,7 +309,7 @@ def csv_lines(
     meter: WorkMeter = UNMETERED,
     warn: Callable[[str], object] = lambda _text: None,
     *,
-    drops_markers: bool = False,
+    missing: Missing | None = None,
     kinds: Mapping[str, FieldKind] | None = None,
 ) -> Lines:
     """Convert the rows of a CSV file to JSON objects. ``csv_objects`` describes the options.
@@ -316,7 +317,7 @@ def csv_lines(
     Raise ``AyderError`` as ``split_lines`` does, and payload_too_large as soon as the objects exceed ``max_bytes``.
     """
     try:
-        objects = csv_objects(body, max_records + 1, decimals, meter, warn, drops_markers=drops_markers, kinds=kinds)
+        objects = csv_objects(body, max_records + 1, decimals, meter, warn, missing=missing, kinds=kinds)
         lines = _joined(_limit_total_size(objects, max_bytes, meter))
     except FieldMismatch as error:
         raise AyderError(ErrorCode.SCHEMA_MISMATCH, str(error), path=f"$.{error.column}", reason=error.reason) from None
