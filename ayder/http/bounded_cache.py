@@ -1,8 +1,9 @@
-"""A size-limited dictionary for values derived from requests that clients tend to repeat."""
+"""Size-limited dictionaries for values derived from requests that clients tend to repeat."""
 
 from __future__ import annotations
 
-from typing import TypeVar
+from collections import OrderedDict
+from typing import Generic, TypeVar
 
 K = TypeVar("K")
 V = TypeVar("V")
@@ -21,3 +22,24 @@ class BoundedCache(dict[K, V]):
         if len(self) >= self._max_entries:
             self.clear()
         self[key] = value
+
+
+class WeightedCache(Generic[K, V]):
+    """A cache of values that differ much in size. It drops those that were added longest ago."""
+
+    def __init__(self, max_weight: int) -> None:
+        self._entries = OrderedDict[K, tuple[V, int]]()
+        self._spare_weight = max_weight
+
+    def get(self, key: K) -> V | None:
+        entry = self._entries.get(key)
+        return None if entry is None else entry[0]
+
+    def add(self, key: K, value: V, weight: int) -> None:
+        if key in self._entries:
+            self._spare_weight += self._entries.pop(key)[1]
+        self._entries[key] = (value, weight)
+        self._spare_weight -= weight
+        while self._spare_weight < 0:
+            _, (_, dropped_weight) = self._entries.popitem(last=False)
+            self._spare_weight += dropped_weight

@@ -58,7 +58,7 @@ def body(piece: bytes, *, more: bool = False) -> dict[str, Any]:
 @pytest.mark.parametrize(
     ("scope", "status"),
     [
-        ({"raw_path": b"/" + b"a" * 4096}, 414),
+        ({"raw_path": b"/" + b"a" * 8192}, 414),
         ({"headers": [(b"x", b"y")] * 65}, 431),
         ({"headers": [(b"x", b"y" * 17000)]}, 431),
         ({"headers": [(b"content-length", b"1"), (b"content-length", b"1")]}, 400),

@@ -4,6 +4,7 @@
   If the group has members, a partition that is up to date counts as advancing. So a group that has stopped, has just started or
   is held up everywhere has no stuck partition.
 * A group has *timed out* if it has no members, and the last ones left because their handlers hung.
+* A group has *too many topics* if a running consumer's patterns match more than it can read.
 """
 
 from __future__ import annotations
@@ -35,7 +36,8 @@ class StuckPartition(NamedTuple):
 
 def may_have_problems(activity: GroupActivity, group: str) -> bool:
     """Return false for most groups, at a cost that does not depend on their partitions."""
-    return activity.in_use_for_ms(group) >= STUCK_MS or bool(activity.members.ended_by_timeouts(group))
+    has_timed_out = bool(activity.members.ended_by_timeouts(group))
+    return activity.in_use_for_ms(group) >= STUCK_MS or has_timed_out or activity.has_waiting_topics(group)
 
 
 async def stuck_partitions(

@@ -107,7 +107,8 @@ class Member:
 
     @property
     def partitions(self) -> frozenset[int]:
-        return self.held.uids | self.offer.assignment.uids
+        offered = self.offer.assignment
+        return offered.uids if offered is self.held else self.held.uids | offered.uids
 
     def reads_with(self, committer: Committer, uid: int) -> bool:
         return any(each.stamp == committer.stamp and uid in each.uids for each in (self.held, self.offer.assignment))
@@ -292,11 +293,16 @@ class Members:
         # Partitions with a lower uid may have an owner that this leader has not heard from.
         first_known_uid = partition_uid(self._first_new_topic_id, 0) if self._is_recovering(beat.arrived_ms) else 0
         share = group.share_of(member)
-        due = {uid for uid in member.held.uids if uid < first_known_uid} | {uid for uid in share if uid >= first_known_uid}
+        unknown = {uid for uid in share if uid < first_known_uid} if first_known_uid else set()
+        due = set(share) - unknown
+        if first_known_uid:
+            due |= {uid for uid in member.held.uids if uid < first_known_uid}
         if withheld:
             due = {uid for uid in due if topic_of(uid) not in withheld}
         current = due - member.void - member.overtaken
-        available = frozenset([uid for uid in current if group.owners.get(uid, member.name) == member.name])
+        name = member.name
+        owners = group.owners
+        available = frozenset([uid for uid in current if owners.get(uid, name) == name])
         may_follow_a_kill = not available and group.has_silent_owner(member, beat.arrived_ms)
 
         # An unchanged set keeps its stamp, or the member would start again for nothing.
@@ -307,7 +313,7 @@ class Members:
             assignment,
             stamp,
             LEASE_MS,
-            awaits_recovery=any(uid < first_known_uid and uid not in available for uid in share),
+            awaits_recovery=not unknown <= available,
             awaits_owner=available != due or may_follow_a_kill or member.rival_since_ms is not None,
         )
         group.release(member, owned_before - member.partitions)

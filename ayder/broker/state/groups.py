@@ -27,6 +27,8 @@ class ConsumerGroups:
     committed: dict[str, dict[int, int]] = attrs.field(factory=dict)
     committed_at: dict[str, dict[int, int]] = attrs.field(factory=dict)
     """Log time of each commit. Missing for commits made by a release that did not record it."""
+    resets: int = attrs.field(default=0, init=False)
+    """Counts the commits that may have moved an offset back, so that caches notice. It is not replicated."""
     _unshared: set[str] = attrs.field(factory=set, init=False)
     """Groups whose offsets are not shared with a snapshot. Those of other groups are copied before they change."""
     _of_topic: dict[int, dict[str, int]] = attrs.field(factory=dict, init=False)
@@ -66,6 +68,7 @@ class ConsumerGroups:
         deletes the group's entry for the partition in two cases: if the entry is already ``AT_START``, or if ``remembers_start``
         is false, which reproduces the behaviour of older releases.
         """
+        self.resets += reset
         offsets = self.committed.get(group, {})
         current = offsets.get(uid)
         if reset and offset == AT_START and (current == AT_START or not remembers_start):

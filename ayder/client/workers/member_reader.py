@@ -26,7 +26,7 @@ from ayder.client.several_topics import SeveralTopicsReader
 from ayder.client.workers.membership import NOTHING, Assignment, AssignmentRefused, TopicPartition
 
 _MAX_QUERY_LENGTH = 4000
-"""The longest query string that leaves space for the rest of a request line, of which a node accepts 4,096 bytes by default."""
+"""The longest query string that leaves space for the rest of a request line, of which a node of 0.15.0 accepts 4,096 bytes."""
 _PARTS_OF_PAGE = 8
 """A node divides a page among at most this many partitions."""
 _MAX_SURPLUS_BYTES = 4 * MAX_BUFFERED_BYTES
@@ -141,7 +141,7 @@ class MemberReader(SeveralTopicsReader[R]):
         except (Invalid, Conflict) as error:
             if not self._cursor:
                 raise
-            # A restore invalidates the cursor. Any other cause recurs in the next read, which has none.
+            # A restore or a failover can invalidate the cursor. Any other cause recurs in the next read, which has none.
             raise AssignmentRefused(error.message, code=error.code) from error
 
         unwanted = merge.buffers.keys() | self._paused.keys()

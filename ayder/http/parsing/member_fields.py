@@ -1,18 +1,36 @@
-"""Parses the values that a member has from the response to a heartbeat. Each function raises ``AyderError`` (invalid_request)."""
+"""Converts the values in the response to a heartbeat to and from text. Parsing raises ``AyderError`` (invalid_request)."""
 
 from __future__ import annotations
 
 from collections.abc import Callable
-from typing import TypeVar
+from typing import Final, TypeVar
 
-from ayder.broker.sharing.assignments import Assignment, Committer, Stamp
+from ayder.broker.sharing.assignments import Assignment, Committer, Stamp, numbers_by_topic
+from ayder.http.bounded_cache import WeightedCache
 from ayder.http.parsing.params import invalid
 
 T = TypeVar("T")
+_CACHED_PARTITIONS: Final = 1 << 18
+_assignments: Final = WeightedCache[str, Assignment](_CACHED_PARTITIONS)
+"""Every read and heartbeat repeats one."""
+_descriptions: Final = WeightedCache[Assignment, tuple[str, dict[int, list[int]]]](_CACHED_PARTITIONS)
+
+
+def describe_assignment(assignment: Assignment) -> tuple[str, dict[int, list[int]]]:
+    """Return an assignment's text, and the numbers of its partitions by topic id. Callers must not change those."""
+    description = _descriptions.get(assignment)
+    if description is None:
+        description = (str(assignment), numbers_by_topic(assignment.uids))
+        _descriptions.add(assignment, description, 16 + len(assignment.uids))
+    return description
 
 
 def parse_assignment(text: str, parameter: str) -> Assignment:
-    return _parsed(Assignment.parse, text, parameter, "assignment")
+    assignment = _assignments.get(text)
+    if assignment is None:
+        assignment = _parsed(Assignment.parse, text, parameter, "assignment")
+        _assignments.add(text, assignment, 16 + len(assignment.uids) + len(text) // 64)
+    return assignment
 
 
 def parse_sequence(text: str) -> Stamp:

@@ -7,13 +7,14 @@ import { FIRST_BACKOFF_MS, LAST_REQUEST } from "./limits.js";
 import { TimestampMerge } from "./merge.js";
 import { OutputQueue } from "./output_queue.js";
 import { GroupRecord, checkedPage, isErased } from "./records.js";
+import { isForgottenCursor } from "./rejections.js";
 import { stringify } from "./values.js";
 import { onAbort, pause, timeUntil } from "./waiting.js";
 
 const CONSUME_WAIT_MS = 5000;
 /** How often a consumer lets the event loop run. A handler that never waits for I/O would otherwise hold up its timers. */
 const YIELD_INTERVAL_MS = 5;
-/** The longest query string that leaves space for the rest of a request line, of which a node accepts 4,096 bytes by default. */
+/** The longest query string that leaves space for the rest of a request line, of which a node of 0.15.0 accepts 4,096 bytes. */
 const MAX_QUERY_LENGTH = 4000;
 
 /**
@@ -40,6 +41,8 @@ export class Consumer {
   #uncommittedCursor = "";
   /** For each partition, the commit of its last handled record after that cursor, until it is committed. */
   #uncommittedOffsets = new Map();
+  /** The same for the records before that cursor. They are sent only if the leader has forgotten the cursor. */
+  #offsetsOfCursor = new Map();
   #awaitingOutput = new OutputQueue(
     (entries) => this.noteHandled(entries),
     (error, entries) => this.noteLostOutput(error, entries),
@@ -279,13 +282,14 @@ export class Consumer {
 
   noteHandled(entries) {
     for (const { commit, partitionName: name, cursor } of entries) {
+      if (commit) this.#uncommittedOffsets.set(name, commit);
       if (cursor && !this.hasGap) this.#noteHandledUpTo(cursor);
-      else if (commit) this.#uncommittedOffsets.set(name, commit);
     }
   }
 
   #noteHandledUpTo(cursor) {
     this.#uncommittedCursor = cursor;
+    for (const [name, commit] of this.#uncommittedOffsets) this.#offsetsOfCursor.set(name, commit);
     this.#uncommittedOffsets.clear();
   }
 
@@ -301,14 +305,21 @@ export class Consumer {
     if (!this.#awaitingOutput.isEmpty) await this.#awaitingOutput.settled();
     const cursor = this.#uncommittedCursor;
     const offsets = new Map(this.#uncommittedOffsets);
-    if (cursor) {
-      await this.sendCommit({ ...call, body: { group: this.options.group, cursor, member: this.memberId } });
-      if (this.#uncommittedCursor === cursor) this.#uncommittedCursor = "";
-    }
+    if (cursor) await this.#commitCursor(cursor, call);
     await this.#commitOffsets([...offsets.values()], call);
-    for (const [key, commit] of offsets) {
-      if (this.#uncommittedOffsets.get(key) === commit) this.#uncommittedOffsets.delete(key);
+    deleteUnchanged(this.#uncommittedOffsets, offsets);
+  }
+
+  async #commitCursor(cursor, call) {
+    const offsets = new Map(this.#offsetsOfCursor);
+    try {
+      await this.sendCommit({ ...call, body: { group: this.options.group, cursor, member: this.memberId } });
+    } catch (error) {
+      if (!isForgottenCursor(error)) throw error;
+      await this.#commitOffsets([...offsets.values()], call);
     }
+    if (this.#uncommittedCursor === cursor) this.#uncommittedCursor = "";
+    deleteUnchanged(this.#offsetsOfCursor, offsets);
   }
 
   /** Send commits, except those of topics that have been deleted. The node names one such topic at a time. */
@@ -324,6 +335,11 @@ export class Consumer {
       await this.#commitOffsets(others, call);
     }
   }
+}
+
+/** Delete the entries of `map` that are still those of its earlier `copy`. */
+function deleteUnchanged(map, copy) {
+  for (const [key, value] of copy) if (map.get(key) === value) map.delete(key);
 }
 
 /** Return a partition's name, in the form that the parameter `paused` takes. */

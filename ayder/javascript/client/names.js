@@ -30,5 +30,7 @@ export function withParameter(target, name, value) {
   // A number beyond the safe range has already lost digits, and as a version it could match another write.
   const isExact = typeof value === "number" ? Number.isSafeInteger(value) : typeof value !== "object";
   if (!isExact) throw new TypeError(`${name} must be a string, a bigint or a safe integer, not ${inspect(value)}`);
-  return `${target}${target.includes("?") ? "&" : "?"}${encodeURIComponent(name)}=${encodeURIComponent(value)}`;
+  // With escapes, a list of topics could exceed the request line.
+  const escaped = /^[\w.*,:-]*$/.test(value) ? value : encodeURIComponent(value);
+  return `${target}${target.includes("?") ? "&" : "?"}${encodeURIComponent(name)}=${escaped}`;
 }

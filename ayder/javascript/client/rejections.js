@@ -12,7 +12,12 @@ export function noteDeletedTopic(error, operations) {
   if (topic && operations.some((operation) => operation?.commit?.topic === topic)) DELETED_TOPICS.set(error, topic);
 }
 
-/** A member's read must start again: the cluster was restored. */
+/** Return whether a cursor was refused because it refers to a position that the leader no longer has. */
+export function isForgottenCursor(error) {
+  return error.code === "offset_out_of_range" && error.details.parameter === "cursor";
+}
+
+/** A member's read must start again: the cluster was restored, or the leader no longer has its position. */
 export class AssignmentRefused extends Error {}
 
 /** Return whether a node has refused to treat the consumer as the owner of the partitions of its assignment. */

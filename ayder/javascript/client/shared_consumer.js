@@ -113,7 +113,8 @@ export class SharedConsumer {
     const isNew = reason !== "" && reason !== this.#waitReason;
     this.#waitReason = reason;
     if (isNew && !ROUTINE_WAITS.includes(reason)) {
-      this.policy.warn(`this consumer of group ${this.options.group} is waiting, because ${message}`);
+      const state = reason === "limit" ? "leaves out topics" : "is waiting";
+      this.policy.warn(`this consumer of group ${this.options.group} ${state}, because ${message}`);
     }
   }
 }

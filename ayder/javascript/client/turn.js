@@ -3,7 +3,7 @@
 import { Consumer } from "./consumer.js";
 import { LAST_REQUEST } from "./limits.js";
 import { MEMBER_RETRY_MS } from "./member.js";
-import { AssignmentRefused, isRejection } from "./rejections.js";
+import { AssignmentRefused, isForgottenCursor, isRejection } from "./rejections.js";
 import { pause, timeUntil } from "./waiting.js";
 
 /** The error codes that show that workers have taken over the topic, or that the cluster was restored. */
@@ -33,7 +33,7 @@ export class Turn extends Consumer {
     try {
       return await super.fetchPage({ ...call, query: { ...call.query, assignment: this.assignment.text } });
     } catch (error) {
-      // A restore invalidates the cursor. Any other cause recurs in the next read, which has none.
+      // A restore or a failover can invalidate the cursor. Any other cause recurs in the next read, which has none.
       const mayBeRestored = [400, 409].includes(error.status) && "last-event-id" in call.headers;
       throw mayBeRestored ? new AssignmentRefused(error.message) : error;
     }
@@ -44,7 +44,7 @@ export class Turn extends Consumer {
     try {
       await super.sendCommit({ ...call, finalCode: this.member.hasEnded ? "member_unknown" : undefined });
     } catch (error) {
-      if (!OUTDATED_COMMITS.includes(error.code)) throw error;
+      if (!OUTDATED_COMMITS.includes(error.code) || isForgottenCursor(error)) throw error;
       this.policy.warn(`some records may be read again: ${error.message}`);
     }
   }

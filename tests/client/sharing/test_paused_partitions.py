@@ -9,7 +9,6 @@ from ayder.client.reading import Options, Origin
 from ayder.client.records import Record
 from ayder.client.workers.member_reader import MemberReader
 from ayder.client.workers.membership import Assignment
-from ayder.config.settings import HttpConfig
 from tests.client.fake_cluster import FakeCluster, answer, parameters
 
 
@@ -27,6 +26,6 @@ def test_the_list_fills_the_rest_of_the_line(topic, patterns, assignment_length)
 
     (request,) = cluster.asked
     url = urlsplit(request.url)
-    assert 3800 < len(f"GET {url.path}?{url.query}&forward=1 HTTP/1.1") <= HttpConfig().max_request_line_bytes
+    assert 3800 < len(f"GET {url.path}?{url.query}&forward=1 HTTP/1.1") <= 4096  # the limit of 0.15.0
     listed = parameters(request)["paused"].split(",")
     assert listed == [f"{topic}/{number}" for number in range(len(listed))]

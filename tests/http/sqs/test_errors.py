@@ -48,7 +48,7 @@ async def test_an_error_before_the_handler_has_the_protocol_of_the_request(sqs):
             (431, b"Long: " + b"x" * 20_000 + b"\r\n\r\n"),
         ]:
             assert rejection(sqs, PROTOCOLS[protocol] + b"Host: localhost\r\n" + rest) == (status, expected), protocol
-    assert rejection(sqs, b"GET /?Action=SendMessage&MessageBody=%b HTTP/1.1\r\n\r\n" % (b"x" * 5000)) == (414, "xml")
+    assert rejection(sqs, b"GET /?Action=SendMessage&MessageBody=%b HTTP/1.1\r\n\r\n" % (b"x" * 9000)) == (414, "xml")
 
 
 @pytest.mark.contained_failures

@@ -15,6 +15,7 @@ from ayder.broker.queues.dispatch_state import delays
 from ayder.broker.queues.restrictions import throttle
 from ayder.broker.queues.restrictions.limits import MAX_WAITING
 from ayder.broker.reading import bounded_search, key_index, record_filter
+from ayder.broker.sharing import assignments
 from ayder.broker.state import erasure, in_flight
 from ayder.broker.writing import idempotency
 from ayder.broker.writing.entry_size import EntryLimits
@@ -33,7 +34,7 @@ from ayder.http.handlers.queues.routes import MAX_DURATION_MS, MAX_REASON_LENGTH
 from ayder.http.handlers.schedules import MIN_INTERVAL_MS
 from ayder.http.handlers.streams.continuous import MAX_STREAMS
 from ayder.http.middleware import leader_wait
-from ayder.http.parsing import cursors
+from ayder.http.parsing import set_cursors
 from ayder.kv.api import MAX_TTL_MS
 from ayder.kv.commands import MAX_STORED_KEY_BYTES
 from ayder.model import matching
@@ -147,8 +148,10 @@ TABLES = {
         setting("Ranges of consecutive records among those receipts", "topics.max_batch_records"),
         count("Offsets in a commit request, or `topics.max_batch_records` if that is more", commit._MAX_EXPANDED),
         count("Names and patterns in a read of several topics", several_topics.MAX_PATTERNS),
-        count("Topics that they match", cursors.MAX_SET_TOPICS),
-        count("Partitions of those topics", cursors.MAX_SET_PARTITIONS),
+        count("Topics that a group [reads with them](http/reading.md#many-topics)", assignments.MAX_GROUP_TOPICS),
+        count("Partitions of those topics", assignments.MAX_GROUP_PARTITIONS),
+        count("Topics that they match in a read without a group, or with `from`", set_cursors.MAX_SET_TOPICS),
+        count("Partitions of those topics", set_cursors.MAX_SET_PARTITIONS),
         count("Columns of a CSV file", csv_rows._MAX_COLUMNS),
         count("Characters in a CSV cell", csv.field_size_limit()),
         setting("Memory for all [rocket topics](../guides/rocket-topics.md)", "topics.rocket_memory_bytes"),

@@ -1,5 +1,7 @@
 """The protocol for sharing partitions, request by request. ``tests/client/sharing`` has the simulation of whole consumers."""
 
+import zlib
+from base64 import urlsafe_b64encode
 from unittest.mock import ANY
 
 import pytest
@@ -365,7 +367,9 @@ async def test_a_quota_exempts_an_owners_heartbeats_also_at_a_follower_and_a_new
         ({"sequence": "1"}, "sequence"),
         ({"holds": "1.1.1-1.3"}, "sequence"),
         ({"sequence": "1.1.1", "holds": "1.1.1-1.0"}, "holds"),
-        ({"sequence": "1.1.1", "holds": "1.1.1-1.f" + "f" * 255 + "-2.1"}, "holds"),
+        ({"sequence": "1.1.1", "holds": "1.1.1" + "".join(f"-{n}.{'f' * 256}" for n in range(1, 9)) + "-9.1"}, "holds"),
+        ({"sequence": "1.1.1", "holds": "1.1.1_bm90IHpsaWI"}, "holds"),
+        ({"sequence": "1.1.1", "holds": "1.1.1_" + urlsafe_b64encode(zlib.compress(b"0.1-" * 9000 + b"1.1")).decode()}, "holds"),
     ],
 )
 async def test_an_invalid_heartbeat_adds_no_member(fields, parameter):

@@ -12,7 +12,7 @@ from ayder.broker.reading.record_reader import Fetcher
 from ayder.http import topic_sets
 from ayder.http.execution.awaiting import response_of
 from ayder.http.handlers.consume.set_reader import SetReader
-from ayder.http.parsing.cursors import SetPosition, TopicKey, decode_set_cursor, set_cursor
+from ayder.http.parsing.set_cursors import SetPosition, TopicKey, decode, encode
 from ayder.model.commands import DeleteTopic
 from ayder.model.errors import AyderError
 from tests.http.access.route_requests import grant
@@ -320,9 +320,9 @@ async def test_a_cursor_beyond_the_end_is_refused():
     async with running() as client:
         await create(client, "o.a")
         cluster_id = client.node.broker.store.cluster_id
-        (key,) = decode_set_cursor((await client.get(READ))["next_cursor"].encode(), cluster_id).offsets
+        (key,) = decode((await client.get(READ))["next_cursor"].encode(), cluster_id).offsets
         for offsets in ((1,), (0, 0)):
-            cursor = set_cursor(SetPosition({key: offsets}), cluster_id).decode()
+            cursor = encode(SetPosition({key: dict(enumerate(offsets))}), cluster_id).decode()
             await client.get(f"{READ}&cursor={cursor}", ok=409)
             await commit(client, cursor, ok=409)
 
@@ -330,18 +330,19 @@ async def test_a_cursor_beyond_the_end_is_refused():
 # -- limits --
 def test_a_cursor_at_the_limits_is_decoded_and_a_larger_one_is_not():
     def position(topics, partitions):
-        return SetPosition({TopicKey(n + 1, n << 40): (0, *[1 << 62] * (partitions - 1)) for n in range(topics)}, turn=7)
+        offsets = dict(enumerate([0, *[1 << 62] * (partitions - 1)]))
+        return SetPosition({TopicKey(n + 1, n << 40): offsets for n in range(topics)}, turn=7)
 
-    assert decode_set_cursor(set_cursor(position(256, 4), "c"), "c") == position(256, 4)
-    for text in (set_cursor(position(257, 1), "c"), set_cursor(position(1, 1025), "c"), set_cursor(position(1, 1), "other")):
+    assert decode(encode(position(256, 4), "c"), "c") == position(256, 4)
+    for text in (encode(position(257, 1), "c"), encode(position(1, 1025), "c"), encode(position(1, 1), "other")):
         with pytest.raises(AyderError, match="cursor"):
-            decode_set_cursor(text, "c")
+            decode(text, "c")
 
 
 def test_the_error_for_a_cursor_from_before_a_restore_does_not_blame_a_header():
-    cursor = set_cursor(SetPosition({TopicKey(1, 0): (0,)}, turn=0), "old")
+    cursor = encode(SetPosition({TopicKey(1, 0): {0: 0}}, turn=0), "old")
     with pytest.raises(AyderError, match="Restart the reader") as raised:
-        decode_set_cursor(cursor, "new", "Last-Event-ID")
+        decode(cursor, "new", "Last-Event-ID")
     assert "Last-Event-ID" not in raised.value.message
     assert raised.value.details["parameter"] == "Last-Event-ID"
 
