@@ -12,7 +12,7 @@ export interface ConnectOptions {
   ca?: string | Uint8Array;
   /** The time limit for a call, including its retries. Default: 30,000. Idempotency keys may expire after two minutes. */
   timeoutMs?: number;
-  /** The number of calls that are sent at a time. Default: 32, or 90 if you set `timeoutMs`, which includes the wait. */
+  /** The number of calls that are sent at a time. Default: as many as fit on 32 connections, or on 90 if you set `timeoutMs`. */
   maxInFlight?: number;
   /** Receives the nodes' warnings, failed jobs and the errors that consumers and workers survive. Default: `console.warn`. */
   onWarning?: (message: string) => void;

@@ -26,6 +26,7 @@ from tests.support.soak import short_and_long
 from tests.support.waiting import HANG_S, wait_for
 from tests.system.cluster.local import Cluster
 from tests.system.deploy_files import DEPLOY
+from tests.system.javascript.ledger import running_ledger
 from tests.system.proxies import adapted, running
 
 pytestmark = pytest.mark.slow
@@ -109,6 +110,7 @@ class Site:
 
     def __init__(self, server, port, folder):
         self.server, self.folder = server, folder
+        self.url = f"https://{NAME}:{port}"
         self._port = port
         self._context = ssl.create_default_context(cafile=str(folder / f"{NAME}.pem"))
 
@@ -188,6 +190,12 @@ def test_records_keep_their_headers_and_keys_their_escapes(site):
     assert site.json("GET", "/broker/topics/t/0/records")["messages"][0]["headers"] == {"trace_id": "7"}
     site.json("PUT", "/kv/app/a%2F%2Fb%25", b"v")
     assert site.json("GET", "/kv/app")["items"][0]["key"] == "a//b%"
+
+
+def test_the_javascript_client_pipelines_nothing(site):
+    with running_ledger(site.url, TOKEN, NODE_EXTRA_CA_CERTS=site.folder / f"{NAME}.pem") as ledger:
+        ledger.wait_for("succeeded")
+        assert ledger.check()["pipelined"] == 0
 
 
 def test_the_poll_of_a_worker_that_has_disconnected_takes_no_record(site):

@@ -25,6 +25,7 @@ import { Worker, interruptWorkers } from "./worker.js";
 
 const DEFAULT_HANDLER_TIMEOUT_MS = 300_000;
 const MAX_URL_KEY_LENGTH = 256;
+const TYPED_BATCH = { "content-type": "application/vnd.ayder.records+ndjson" };
 
 /** @implements {api.Client} */
 export class Client {
@@ -89,18 +90,17 @@ export class Client {
   }
 
   /** @type {api.Client["publish"]} */
-  async publish(topic, value, { idempotencyKey = randomUUID(), signal, timeoutMs, ...fields } = {}) {
-    const { key = "", partition, ...others } = fields;
-    const fitsInUrl = typeof key === "string" && key.length <= MAX_URL_KEY_LENGTH && Object.keys(others).length === 0;
-    const call = { idempotencyKey, signal, timeoutMs };
-    if (!fitsInUrl || (value === null && key)) {
-      const [receipt] = await this.publishBatch(topic, [{ ...fields, value }], call);
-      return receipt;
-    }
+  async publish(topic, value, options = {}) {
+    const { idempotencyKey = randomUUID(), signal, timeoutMs, key = "", partition, ...others } = options;
     const path = `/broker/topics/${segment(topic)}/produce`;
     const result = (response) => receipts(response)[0];
+    const call = { idempotencyKey, signal, timeoutMs, lane: path, result };
+    const fitsInUrl = typeof key === "string" && key.length <= MAX_URL_KEY_LENGTH && Object.keys(others).length === 0;
+    if (!fitsInUrl || (value === null && key)) {
+      return this.#sendLines(batchPath(topic), [batchLine(Object.assign(others, { key, partition, value }))], call);
+    }
     const query = { key: key || undefined, partition }; // a node does not coalesce requests with an empty parameter
-    return this.#policy.send("POST", path, { ...call, query, body: toBytes(value), result });
+    return this.#policy.send("POST", path, Object.assign(call, { query, body: toBytes(value) }));
   }
 
   /** @type {api.Client["publishBatch"]} */
@@ -115,13 +115,13 @@ export class Client {
     rejectUnknown(unknown);
     if (typeof holdsCommits !== "boolean") throw new TypeError("holdsCommits must be true or false");
     const path = batchPath(topic);
-    const call = { headers: { "ayder-list-partitions": "1" }, result: positionsOf };
+    const call = { headers: { ...TYPED_BATCH, "ayder-list-partitions": "1" }, result: positionsOf };
     const sendLines = (lines) => this.#sendLines(path, lines, { ...call, idempotencyKey: randomUUID() });
     return new Producer({ topic, sendLines, holdsCommits, programOutput: this.#programOutput, warn: this.#policy.warn });
   }
 
   #sendLines(path, lines, call) {
-    return this.#policy.send("POST", path, { result: receipts, ...call, query: { format: "records" }, body: lines.join("\n") });
+    return this.#policy.send("POST", path, Object.assign({ result: receipts, headers: TYPED_BATCH, body: lines.join("\n") }, call));
   }
 
   /** @type {api.Client["read"]} */
@@ -191,7 +191,7 @@ export class Client {
         rejectUnknown(unknown);
         const result = ({ value, cas }) => Object.assign(new Content(Buffer.from(value, "base64")), { cas: BigInt(cas) });
         try {
-          return await send("GET", key, { query: { raw_key: 1 }, isWrite: false, signal, timeoutMs, result });
+          return await send("GET", key, { query: { raw_key: 1 }, isWrite: false, lane: "get", signal, timeoutMs, result });
         } catch (error) {
           if (error.code === "not_found") return null;
           throw error;
@@ -201,14 +201,16 @@ export class Client {
         rejectUnknown(unknown);
         if (!((ttlMs ?? 1) > 0)) throw new RangeError(`ttlMs must be positive, not ${ttlMs}; omit it for a key that never expires`);
         const query = { cas, ttl_ms: ttlMs && Math.ceil(Number(ttlMs)) };
-        const call = { query, body: toBytes(value), idempotencyKey, signal, timeoutMs };
         const isRenewal = Boolean(cas && ttlMs);
-        return send("PUT", key, { ...call, isUrgent: isRenewal, result: (fields) => BigInt(fields.cas) });
+        const lane = isRenewal ? undefined : "put";
+        const result = (fields) => BigInt(fields.cas);
+        const body = toBytes(value);
+        return send("PUT", key, { query, body, idempotencyKey, signal, timeoutMs, isUrgent: isRenewal, lane, result });
       },
       async delete(key, { cas, idempotencyKey, signal, timeoutMs, ...unknown } = {}) {
         rejectUnknown(unknown);
-        const common = { query: { cas }, signal, timeoutMs, result: (fields) => fields.deleted };
-        const remove = (call) => send("DELETE", key, { ...common, ...call });
+        const common = { query: { cas }, signal, timeoutMs, lane: "delete", result: (fields) => fields.deleted };
+        const remove = (call) => send("DELETE", key, Object.assign({}, common, call));
         return idempotencyKey === undefined ? deleteKey(remove, cas, timeoutMs ?? clientTimeoutMs) : remove({ idempotencyKey });
       },
     };

@@ -21,6 +21,7 @@ export function isSeveral(topics) {
 
 /** Escape a name or key for a path. An empty one would change the endpoint. */
 export function segment(name) {
+  if (typeof name === "string" && /^[\w.:-]+$/.test(name)) return name;
   const bytes = typeof name === "string" || isBinary(name) ? toBytes(name) : Buffer.alloc(0);
   if (bytes.length === 0) throw new TypeError(`a name or key must be a string that is not empty, not ${inspect(name)}`);
   return bytes.toString("latin1").replace(/[^\w.:-]/g, (byte) => `%${byte.charCodeAt(0).toString(16).padStart(2, "0")}`);

@@ -5,7 +5,8 @@ import { AyderError, abortedBy } from "./errors.js";
 import { FIRST_BACKOFF_MS } from "./limits.js";
 import { withParameter } from "./names.js";
 import { requireInteger } from "./options.js";
-import { Semaphore } from "./semaphore.js";
+import { MAX_PIPELINED_BYTES } from "./pipelines.js";
+import { Slots } from "./slots.js";
 import { isBinary, plainHeaders, toBytes } from "./values.js";
 import { MAX_TIMER_MS, onAbort, pause } from "./waiting.js";
 
@@ -17,16 +18,11 @@ const SILENCE_MS = 7000;
 const MAX_BACKOFF_MS = 1000;
 /** For this long, a node that has failed to respond is tried last, even if it is the leader. A follower may still reach it. */
 const AVOID_MS = 30_000;
-/** Each call in flight needs a connection, and by default a node accepts 250 from all the programs of a remote machine. */
-const MAX_IN_FLIGHT = 32;
-/** For calls whose `timeoutMs` the program has set, because their wait for a slot counts towards it. */
-const MAX_IN_FLIGHT_WITH_DEADLINE = 90;
-const MAX_URGENT_IN_FLIGHT = 16;
 /** A write may have taken effect after these. A proxy sends 502 if it loses its connection to the node. */
 const UNKNOWN_OUTCOME_STATUSES = [500, 502, 504];
 /** These can change between attempts, so they do not prove that an earlier attempt failed. */
 const TIME_DEPENDENT_STATUSES = [401, 403, 404, 408];
-const LEASE_PATH = /^\/broker\/queue\/[^/]+\/[^/]+\/(extend|ack|nack|release|dead-letter)(\?|$)/;
+const JSON_TYPE = { "content-type": "application/json" };
 
 /**
  * Sends requests and retries them. The outcomes are those of the Python client.
@@ -35,10 +31,8 @@ const LEASE_PATH = /^\/broker\/queue\/[^/]+\/[^/]+\/(extend|ack|nack|release|dea
  * recently failed to respond come last. Followers are asked to forward a request, so the token is sent only to the given
  * addresses. Once an attempt may have taken effect, the outcome stays unknown until a response settles it.
  *
- * A burst of calls must not open a connection for each, so `send` waits for a slot. Urgent calls, on which a lease depends, have
- * slots of their own. Long polls use `sendNow`, as do the requests of which a consumer or worker makes only one or two at a time.
- * An agent's `maxSockets` would not do: a request in its queue has no timeout, cannot move to another node, and does not learn
- * that its socket is already connected, so it would count as unsent.
+ * `send` waits for a slot. Long polls use `sendNow`, as do the requests of which a consumer or worker makes only one or two
+ * at a time.
  */
 export class RetryPolicy {
   #nodes;
@@ -49,17 +43,11 @@ export class RetryPolicy {
   #timeoutMs;
   #connections;
   #slots;
-  /** A call with the default timeout needs one of these too. */
-  #slotsWithoutDeadline;
-  #urgentSlots = new Semaphore(MAX_URGENT_IN_FLIGHT);
-  /** Extensions and outcomes are exempt from a rate limit, for which the other urgent calls may be waiting. */
-  #leaseSlots = new Semaphore(MAX_URGENT_IN_FLIGHT);
   #succeededAt = -Infinity;
   #lastWarning = "";
 
   constructor(nodes, { token, ca, timeoutMs, maxInFlight, warn }) {
-    this.#slots = new Semaphore(maxInFlight ?? MAX_IN_FLIGHT_WITH_DEADLINE);
-    this.#slotsWithoutDeadline = maxInFlight === undefined ? new Semaphore(MAX_IN_FLIGHT) : undefined;
+    this.#slots = new Slots(maxInFlight);
     this.#nodes = nodes;
     this.#preferred = nodes[0];
     this.#authorization = token ? { authorization: `Bearer ${token}` } : {};
@@ -94,6 +82,8 @@ export class RetryPolicy {
    *
    * The wait counts towards a timeout that the program has set. The default one starts again whenever another call succeeds, so
    * that a burst of any size finishes on a slow cluster, and still fails in time during an outage.
+   *
+   * `call.lane` lets a call be pipelined with others of that lane. It must be safe to repeat, and ask the node for no wait.
    */
   async send(method, path, call) {
     const { signal, idempotencyKey } = call;
@@ -101,28 +91,19 @@ export class RetryPolicy {
     const firstTimeoutAt = this.#timeoutAt(call);
     const isDefault = call.timeoutMs === undefined && this.#timeoutMs === undefined;
     const timeoutAt = () => (isDefault ? Math.max(firstTimeoutAt, this.#succeededAt + DEFAULT_TIMEOUT_MS) : firstTimeoutAt);
-    const acquired = [];
+    const slot = (request.slot = this.#slots.slotFor(path, call.isUrgent, isDefault));
     try {
-      for (const slots of this.#semaphoresFor(path, call.isUrgent, isDefault)) {
-        if (!(await slots.acquire(timeoutAt, signal))) {
-          const message = `${method} ${path} was not sent, because the calls before it took all of its time`;
-          const error = signal?.aborted ? abortedBy(signal) : new AyderError("unreachable", message, { temporary: true });
-          throw Object.assign(error, { idempotencyKey });
-        }
-        acquired.push(slots);
+      if (!slot.tryAcquire() && !(await slot.acquire(timeoutAt, signal))) {
+        const message = `${method} ${path} was not sent, because the calls before it took all of its time`;
+        const error = signal?.aborted ? abortedBy(signal) : new AyderError("unreachable", message, { temporary: true });
+        throw Object.assign(error, { idempotencyKey });
       }
       const result = await this.#execute(`${method} ${path}`, request, timeoutAt(), call);
       this.#succeededAt = performance.now();
       return result;
     } finally {
-      for (const slots of acquired) slots.release();
+      slot.release();
     }
-  }
-
-  #semaphoresFor(path, isUrgent, hasDefaultTimeout) {
-    if (isUrgent) return [LEASE_PATH.test(path) ? this.#leaseSlots : this.#urgentSlots];
-    if (hasDefaultTimeout && this.#slotsWithoutDeadline) return [this.#slotsWithoutDeadline, this.#slots];
-    return [this.#slots];
   }
 
   /**
@@ -180,6 +161,7 @@ export class RetryPolicy {
 
   async #retry(description, request, timeoutAt, call) {
     const { isWrite = true, repeatable = true, waitMs = 0, signal, retriesUntil = signal } = call;
+    const { slot } = request;
     requireInteger("waitMs", waitMs, 0, MAX_TIMER_MS);
     // Giving up early on a request that cannot be repeated would gain nothing.
     const maxSilenceMs = repeatable ? SILENCE_MS + waitMs : MAX_TIMER_MS;
@@ -196,12 +178,13 @@ export class RetryPolicy {
       let delayMs = backoffMs;
       let isAnyTrusted = false;
       for (const node of this.#nodesInOrder()) {
+        const hasSlot = !slot?.hasShared || (await slot.acquire(() => deadline, retriesUntil));
         if (retriesUntil?.aborted) throw giveUp(abortedBy(retriesUntil));
         const sentAt = performance.now();
-        if (problem && sentAt >= deadline) throw giveUp(problem);
+        if (!hasSlot || (problem && sentAt >= deadline)) throw giveUp(problem);
         const remainingMs = Math.max(1, timeoutAt + waitMs - sentAt);
         const silenceMs = Math.min(maxSilenceMs, remainingMs);
-        const attempt = this.#connections.send(node, request, { silenceMs, waitMs, signal });
+        const attempt = this.#connections.send(node, request, { silenceMs, remainingMs, waitMs, signal });
         const { response, error, wasSent, isUntrusted } = await attempt;
         // Only the part of `waitMs` that was really used extends the time for retries.
         deadline = Math.max(deadline, timeoutAt + Math.min(waitMs, performance.now() - sentAt));
@@ -261,6 +244,7 @@ export class RetryPolicy {
   #releaseError(node, { status, headers }) {
     // A proxy may have removed all of the node's headers.
     const release = headers["ayder-release"] ?? ("ayder-node" in headers ? LAST_WITHOUT_HEADER : "");
+    if (release === RELEASE) return undefined;
     const distance = minorOf(release) - minorOf(RELEASE);
     const prefix = `${node} runs release ${release}, which`;
     if (distance > 1) this.#warnOnce(`${prefix} does not support this client of ${RELEASE}; upgrade it`);
@@ -271,7 +255,8 @@ export class RetryPolicy {
   /** Return the nodes in turn from the preferred one. Those that have failed recently come last, the latest at the end. */
   #nodesInOrder() {
     const first = this.#nodes.indexOf(this.#preferred);
-    const nodes = [...this.#nodes.slice(first), ...this.#nodes.slice(0, first)];
+    const nodes = this.#nodes.slice(first).concat(this.#nodes.slice(0, first));
+    if (this.#failedAt.size === 0) return nodes;
     const failed = nodes.filter((node) => this.#hasFailedRecently(node));
     failed.sort((one, other) => this.#failedAt.get(one) - this.#failedAt.get(other));
     return [...nodes.filter((node) => !failed.includes(node)), ...failed];
@@ -287,22 +272,24 @@ export class RetryPolicy {
     this.#preferred = this.#nodes.includes(leader) && !this.#hasFailedRecently(leader) ? leader : node;
   }
 
-  #encode(method, path, { query = {}, headers = {}, body = "", idempotencyKey = undefined }) {
+  #encode(method, path, { query = {}, headers = {}, body = "", idempotencyKey = undefined, lane = undefined }) {
     const bytes = toBytes(body);
     const isJson = typeof body !== "string" && !isBinary(body);
-    const allHeaders = { ...this.#authorization, ...(isJson && { "content-type": "application/json" }), ...plainHeaders(headers) };
+    // On Node.js 20, adding a property to an object that was made with `...` costs several microseconds.
+    const allHeaders = Object.assign({}, this.#authorization, isJson && JSON_TYPE, plainHeaders(headers));
     allHeaders["content-length"] = bytes.length;
     if (idempotencyKey !== undefined) {
       // A node ignores an empty key, so a retry would be stored again.
       const isValid = typeof idempotencyKey === "string" && idempotencyKey.trim() !== "";
       if (!isValid) throw new TypeError("idempotencyKey must be a string that is not empty");
-      allHeaders["idempotency-key"] = toBytes(idempotencyKey).toString("latin1");
+      allHeaders["idempotency-key"] = /[^ -~]/.test(idempotencyKey) ? toBytes(idempotencyKey).toString("latin1") : idempotencyKey;
     }
     let target = path;
-    for (const [name, value] of Object.entries({ ...query, forward: 1 })) {
+    for (const [name, value] of Object.entries(Object.assign({}, query, { forward: 1 }))) {
       if (value !== undefined) target = withParameter(target, name, value);
     }
-    return { method, path: target, headers: allHeaders, body: bytes };
+    const isShort = target.length + (idempotencyKey?.length ?? 0) + bytes.length <= MAX_PIPELINED_BYTES;
+    return { method, path: target, headers: allHeaders, body: bytes, lane: isShort ? lane : undefined, slot: undefined };
   }
 
   /** Return the result for a response, and pass on its warning. */

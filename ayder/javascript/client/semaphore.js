@@ -13,13 +13,17 @@ export class Semaphore {
     this.#free = size;
   }
 
+  /** Take a slot if one is free, and return whether it did. */
+  tryAcquire() {
+    if (this.#free === 0) return false;
+    this.#free -= 1;
+    return true;
+  }
+
   /** Take a slot. Resolves to false if the time `timeoutAt()`, which may move, comes first, or if `signal` is aborted. */
   async acquire(timeoutAt, signal) {
     if (signal?.aborted) return false;
-    if (this.#free > 0) {
-      this.#free -= 1;
-      return true;
-    }
+    if (this.tryAcquire()) return true;
     return new Promise((resolve) => {
       let timer;
       const end = (isAcquired) => {

@@ -35,6 +35,14 @@ export class Content {
   }
 }
 
+export class HttpResponse extends Content {
+  constructor(status, headers, body) {
+    super(body);
+    this.status = status;
+    this.headers = headers;
+  }
+}
+
 /** A JSON number with more digits than a double has. Like a bigint, it keeps them, and arithmetic on it throws. */
 class LongFraction {
   constructor(digits) {

@@ -75,6 +75,11 @@ def test_spare_jobs(url, name):
     assert run_scenario(url, "spare_scenarios.mjs", name) == "passed\n"
 
 
+@each_scenario_of("pipeline_scenarios.mjs")
+def test_pipelining(url, name):
+    assert run_scenario(url, "pipeline_scenarios.mjs", name) == "passed\n"
+
+
 @each_scenario_of("function_scenarios.mjs")
 def test_short_lived_functions(url, name):
     assert run_scenario(url, "function_scenarios.mjs", name) == "passed\n"
