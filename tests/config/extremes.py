@@ -32,7 +32,7 @@ NOT_SWEPT = {"http.port"}
 AT_LEAST = [
     # (larger, factor, margin, smaller): larger >= factor * smaller + margin
     ("http.max_request_line_bytes", 1, 200, "topics.max_idempotency_key_bytes"),  # not enforced; the workload needs it
-    ("http.max_head_bytes", 1, 0, "http.max_request_line_bytes"),
+    ("http.max_head_bytes", 1, 0, "http.max_request_line_bytes"),  # not enforced; the workload needs it
     ("http.max_bodies_in_flight_bytes", 1, 0, "http.max_produce_body_bytes"),
     ("http.max_bodies_in_flight_bytes", 1, 0, "http.max_control_body_bytes"),
     ("raft.election_timeout_ms", 5, 0, "raft.heartbeat_interval_ms"),

@@ -97,7 +97,6 @@ def test_all_errors_are_reported_together_with_path_and_source() -> None:
     [
         ("[raft]\nelection_timeout_ms = 499", "raft: election_timeout_ms (499) must be at least 5 times"),
         ('[http]\ntls_key = "k.pem"', "http: tls_certificate and tls_key must be set together"),
-        ("[http]\nmax_request_line_bytes = 20000", "http: max_request_line_bytes must not exceed max_head_bytes"),
         (
             "[http]\nmax_bodies_in_flight_bytes = 1048576",
             "http: max_bodies_in_flight_bytes must be at least max_produce_body_bytes",

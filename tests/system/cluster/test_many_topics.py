@@ -85,9 +85,8 @@ def test_each_record_is_handled_once_and_in_order(tmp_path, count):
         add_topics(range(before_kill, count))
 
         while_members_run(lambda: handled(ledger)[0] == sent, "records are missing")
-        while_members_run(
-            lambda: sum(shares()) == count * PARTITIONS and max(shares()) - min(shares()) <= 1, "the shares are uneven"
-        )
+        even_shares = [(count * PARTITIONS + number) // len(KINDS) for number in range(len(KINDS))]
+        while_members_run(lambda: sorted(shares()) == even_shares, "the shares are uneven")
         for member in members:
             member.stop()
         assert client.group("ledger").info()["lag"] == 0
