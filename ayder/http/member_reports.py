@@ -1,10 +1,11 @@
-"""Asks the other members for their figures, so that ``ayder doctor`` and ``ayder top`` need to reach only one node.
+"""Asks the other members for their figures, so that a client such as ``ayder doctor`` needs to reach only one node.
 
 The requests carry the client's token, and go to the same URLs as forwarded requests.
 """
 
 from __future__ import annotations
 
+from contextlib import suppress
 from typing import Final, TypeVar
 
 import attrs
@@ -31,6 +32,11 @@ class _Checkup(msgspec.Struct):
     is_key_index_full: bool = False
 
 
+def _token_of(request: Request) -> Headers:
+    token = request.header(b"authorization")
+    return () if token is None else ((b"authorization", token),)
+
+
 @attrs.define(eq=False)
 class MemberReports:
     _node: Node
@@ -39,8 +45,7 @@ class MemberReports:
 
     async def collect(self, request: Request) -> list[api.MemberReport]:
         """Return a report for each of the other members. One that is incomplete has an ``error``."""
-        token = request.header(b"authorization")
-        headers = () if token is None else ((b"authorization", token),)
+        headers = _token_of(request)
         reports = []
         async with trio.open_nursery() as nursery:
             for name in sorted(self._node.peer_status()):
@@ -48,6 +53,19 @@ class MemberReports:
                 reports.append(report)
                 nursery.start_soon(self._fill, report, headers)
         return reports
+
+    async def ask_all(self, request: Request, path: bytes, body_type: type[_Body]) -> dict[str, _Body | None]:
+        """Return each other member's response to a GET request, or ``None`` for one that gives none."""
+        responses: dict[str, _Body | None] = dict.fromkeys(sorted(self._node.peer_status()))
+
+        async def ask(name: str) -> None:
+            with trio.move_on_after(_TIMEOUT_S), suppress(UpstreamError, msgspec.DecodeError):
+                responses[name] = await self._get(name, path, _token_of(request), body_type)
+
+        async with trio.open_nursery() as nursery:
+            for name in responses:
+                nursery.start_soon(ask, name)
+        return responses
 
     async def _fill(self, report: api.MemberReport, headers: Headers) -> None:
         name = report["node_id"]

@@ -12,6 +12,11 @@ from ayder.model.runs import Run, decode_headers
 
 ONLY_FOR: Final = "ayder-only-for"
 """Header that marks a redriven copy and names the group that it is for. Only a redrive can set it."""
+FIRST_JOB: Final = "ayder-first-job"
+"""Header of a redriven copy, and of its dead letter, with the partition and offset of the job that died first.
+
+Only a redrive can set it.
+"""
 DEAD_PREFIX: Final = "ayder-dead-"
 """The prefix of the headers that say where a dead letter came from."""
 FROM_PRODUCER: Final = "ayder-dead-from-producer"

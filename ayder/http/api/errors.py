@@ -92,6 +92,7 @@ class _Details(LocalRead, total=False):
     topic_id: str
 
     batch_id: int
+    dead_letters: int | None
     high_watermark: int
     in_flight: int
     latest_version: int

@@ -78,8 +78,13 @@ class _Letters:
     log_times: array[int] = attrs.Factory(lambda: array("q"))
     buckets: OrderedDict[tuple[int, int], _Bucket] = attrs.Factory(OrderedDict)
     """By original partition and bucket number, in the order of their newest dead letters."""
+    repeats: OrderedDict[tuple[int, int], int] = attrs.Factory(OrderedDict)
+    """For each job that was redriven and has died again, the offset of its newest dead letter, in ascending order."""
 
-    def add(self, offset: int, log_time_ms: int, original: Position) -> None:
+    def add(self, offset: int, log_time_ms: int, original: Position, first_job: tuple[int, int] | None) -> None:
+        if first_job is not None:
+            self.repeats[first_job] = offset
+            self.repeats.move_to_end(first_job)
         self.offsets.append(offset)
         self.log_times.append(log_time_ms)
 
@@ -94,6 +99,8 @@ class _Letters:
         del self.offsets[:deleted], self.log_times[:deleted]
         while self.buckets and next(iter(self.buckets.values())).offsets[-1] < log_start:
             self.buckets.popitem(last=False)
+        while self.repeats and next(iter(self.repeats.values())) < log_start:
+            self.repeats.popitem(last=False)
 
     def copies_of(self, original: Position) -> list[int]:
         """Return the offsets of the dead letters made from one record. It has several if its group was rewound."""
@@ -126,7 +133,7 @@ class _PartitionIndex:
             origin = letter.origin
             if letter.offset >= self.read_to and TOPIC in origin and GROUP in origin:  # two requests may read the same page
                 original = Position(letter.number(PARTITION), letter.number(OFFSET))
-                self.by_queue[origin[TOPIC], origin[GROUP]].add(letter.offset, letter.log_time_ms, original)
+                self.by_queue[origin[TOPIC], origin[GROUP]].add(letter.offset, letter.log_time_ms, original, letter.first_job)
         self.read_to = max(self.read_to, page.next_offset)
 
     def trim(self, log_start: int) -> None:
@@ -235,6 +242,18 @@ class DeadLetterIndex:
                         located[Position(number, offset)] = original
                 await time_slice.next_if_over()
         return located
+
+    async def repeats_of(self, queue: Queue, topic: Topic, dead: Topic, first_job: tuple[int, int]) -> list[Position]:
+        """Return the positions in ``dead`` of the pending dead letters of a job's redriven copies. Raises ``AyderError``."""
+        positions = []
+        for number, index in enumerate(await self._read(dead) or ()):
+            letters = index.by_queue.get((topic.name, queue.group))
+            if letters is None or (offset := letters.repeats.get(first_job)) is None:
+                continue
+            uid = dead.partitions[number].uid
+            if all(reader.in_flight[uid].unfinished_among([offset]) for reader in self._readers(queue, dead)):
+                positions.append(Position(number, offset))
+        return positions
 
     def tracked_by(self, progress: Queue, uid: int, offsets: range) -> set[int] | None:
         """Return the ``offsets`` of the dead letters whose redrives ``progress`` tracks, or ``None`` unless all are indexed."""

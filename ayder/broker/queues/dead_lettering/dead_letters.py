@@ -35,7 +35,7 @@ from ayder.model.errors import AyderError, ErrorCode
 from ayder.model.origin import FIRST_WRITTEN, Origin, origin_in
 from ayder.model.queue_ops import QUEUE_HEAD, QueueOp, QueueOpKind, encode_op
 from ayder.model.records import NO_VALUES, TOMBSTONE_HEADER, Record, partition_of, partition_uid
-from ayder.model.redriven import FROM_PRODUCER, ONLY_FOR
+from ayder.model.redriven import FIRST_JOB, FROM_PRODUCER, ONLY_FOR
 from ayder.model.runs import decode_headers, encode_headers, encode_records
 from ayder.storage.interface import KvDamaged, LogStore
 
@@ -60,9 +60,10 @@ FIRST_POSITION: Final = "ayder-dead-first-position"
 A redrive must remove this header, so that the redriven message gets an id of its own.
 """
 _FIRST_POSITION: Final = re.compile(r"([0-9a-f]{16}) ([0-9]{1,5}) ([0-9]{1,18}) ([0-9]{1,18})")
+_FIRST_JOB: Final = re.compile(rb"([0-9]{1,5}) ([0-9]{1,18})")
 _ORIGIN: Final = frozenset((FIRST_POSITION, TOPIC, TOPIC_CREATED, PARTITION, OFFSET, GROUP, ATTEMPTS, REASON))
 _DELIVERY: Final = frozenset((DELIVER_AFTER_MS, DELIVER_AT, ONLY_FOR))
-_NOT_COPIED: Final = _DELIVERY | _ORIGIN | {FROM_PRODUCER, FIRST_WRITTEN}
+_NOT_COPIED: Final = _DELIVERY | _ORIGIN | {FROM_PRODUCER, FIRST_WRITTEN, FIRST_JOB}
 _MAX_DIGITS: Final = 18
 _REDRIVE_SUFFIX: Final = ".redrive"
 _MAX_GROUP_CHARACTERS: Final = 128 - len(_REDRIVE_SUFFIX)
@@ -108,6 +109,15 @@ class LeasedRecord:
         if fields is None:
             return None
         return FirstPosition(fields[1], int(fields[2]), int(fields[3]), int(fields[4]))
+
+    @property
+    def first_job(self) -> tuple[int, int] | None:
+        """The partition and offset of the job that this redriven copy, or the job of this dead letter, repeats."""
+        headers = dict(self.headers)
+        fields = _FIRST_JOB.fullmatch(headers.get(FIRST_JOB, b""))
+        if fields is None or not (ONLY_FOR in headers or self.origin):  # otherwise a query has copied it from another topic
+            return None
+        return int(fields[1]), int(fields[2])
 
     @property
     def origin(self) -> Mapping[str, str]:
@@ -283,6 +293,8 @@ class DeadLetterWriter:
             headers = [(name, value) for name, value in letter.headers if name not in _NOT_COPIED]
             headers += [(name, str(value).encode()) for name, value in origin_headers.items()]
             headers += self._first_written(letter, origin)
+            if letter.first_job and not letter.origin:  # a dead letter's header refers to another topic
+                headers.append((FIRST_JOB, b"%d %d" % letter.first_job))
             number = target.default_partition(letter.key, letter.partition)
             records.append((number, Record(letter.value, letter.key, encode_headers(headers), letter.timestamp_ms)))
             await time_slice.next_if_over()  # hashing a long key takes half a millisecond
@@ -315,6 +327,8 @@ class DeadLetterWriter:
                 headers += ((ONLY_FOR, group.encode()), *self._first_written(letter, target))
                 # The original partition means nothing if the letter came from a deleted topic with the same name.
                 is_from_deleted = dead is not None and not letter.came_from(target, dead)
+                if not is_from_deleted:
+                    headers += ((FIRST_JOB, b"%d %d" % (letter.first_job or (letter.number(PARTITION), letter.number(OFFSET)))),)
                 if is_from_deleted and (target.has_priorities or (by_key and letter.key)):
                     number = target.default_partition(letter.key)
                 else:

@@ -283,6 +283,22 @@ async def dead_job(fetcher: Fetcher, index: DeadLetterIndex, queue: Queue, topic
     return None
 
 
+async def dead_again(fetcher: Fetcher, index: DeadLetterIndex, queue: Queue, topic: Topic, job: Position) -> Position | None:
+    """Return the dead job that a finished one has become through one or more redrives, if any. Raises ``AyderError``."""
+    dead = index.topic_of(queue)
+    if dead is None or not (queue.dead or queue.is_for_consumers):
+        return None
+
+    def job_of(letter: LeasedRecord, timestamp_ms: int) -> Position | None:
+        return _dead_job(letter, timestamp_ms).position if letter.came_from(topic, dead) else None
+
+    first_jobs = await look_up(fetcher, topic.partitions[job.partition], [job.offset], lambda record, _: record.first_job)
+    for number, offset in await index.repeats_of(queue, topic, dead, first_jobs.get(job.offset) or job):
+        if successor := (await look_up(fetcher, dead.partitions[number], [offset], job_of)).get(offset):
+            return successor
+    return None
+
+
 def _dead_job(letter: LeasedRecord, timestamp_ms: int) -> ListedJob:
     return ListedJob(
         Position(letter.number(dead_letters.PARTITION), letter.number(dead_letters.OFFSET)),

@@ -11,6 +11,7 @@ from ayder.cli.output.progress import amount, counted, records_text, say, warn
 from ayder.cli.output.questions import can_ask
 from ayder.cli.parsing.values import lag_text
 from ayder.cli.remote.deletions import delete_each
+from ayder.cli.remote.dry_runs import DRY_RUN, expected_effect, print_effect
 from ayder.cli.remote.listing import paginate, print_json, print_lines, print_table, report_result
 from ayder.cli.remote.offsets import position_argument
 from ayder.cli.remote.session import Node
@@ -73,20 +74,32 @@ def _next(committed: int | None) -> int | None:
 def _seek(options: Options) -> None:
     node = Node(options)
     place = options.place
-    if place.kind != "offset":
-        body = without_none({"topic": options.topic, "to": place.word, "partition": options.partition})
-        path = path_of("broker", "groups", options.group, "reset")
-        response = node.json(json_call("POST", path, body))
-    elif options.partition is None:
+    is_offset = place.kind == "offset"
+    if is_offset and options.partition is None:
         raise UsageError("an offset is valid in only one partition, so --partition is required when seeking to an offset")
-    else:
+    to = f"offset:{place.value}" if is_offset else place.word
+    body = without_none({"topic": options.topic, "to": to, "partition": options.partition})
+    reset = json_call("POST", path_of("broker", "groups", options.group, "reset"), body)
+    if options.dry_run:
+        print_effect(node, options, reset, _effect_text)
+        return
+
+    effect = expected_effect(node, options, reset, _effect_text)
+    if is_offset:  # a node of 0.15.0 does not know offset:N
         body = {"topic": options.topic, "group": options.group, "partition": options.partition}
         response = node.json(json_call("POST", path_of("broker", "commit"), {**body, "next_offset": place.value, "reset": True}))
         response = {"partitions": [{"partition": options.partition, "next_offset": place.value}], **response}
+    else:
+        response = node.json(reset)
     places = ", ".join(f"{part['partition']}: {part['next_offset']}" for part in response["partitions"])
-    report_result(options, response, f"{options.group} will resume {options.topic} at (partition: offset) {places}")
+    report_result(options, response, f"{options.group} will resume {options.topic} at (partition: offset) {places}{effect}")
     if "warning" in response:
         say(f"warning: {response['warning']}")
+
+
+def _effect_text(effect: dict[str, Any]) -> str:
+    bound = "up to " if effect["is_upper_bound"] else ""
+    return f"this skips {bound}{records_text(effect['skipped'])}, and repeats {bound}{records_text(effect['repeated'])}"
 
 
 def _remove(options: Options) -> int:
@@ -149,6 +162,6 @@ _FORCE = argument("--force", action="store_true", help="delete even under runnin
 ACTIONS = {
     "ls": Action("list consumer groups", _list, [_PREFIX, _LONG]),
     "show": Action("show a group's offsets, lag and members", _show, [_GROUP]),
-    "seek": Action("move a group to another position in a topic", _seek, [_GROUP, _TOPIC, _POSITION, _PARTITION]),
+    "seek": Action("move a group to another position in a topic", _seek, [_GROUP, _TOPIC, _POSITION, _PARTITION, DRY_RUN]),
     "rm": Action("delete groups, with their offsets and queues", _remove, [_GROUPS_TO_DELETE, _ONLY_TOPIC, _YES, _FORCE]),
 }

@@ -58,9 +58,13 @@ def print_outcome(job: Job) -> None:
     is_unexplained = job["state"] == "finished" and not job.get("reason") and not job.keys() & {"note", "result", "redriven_as"}
     explanation = _NO_STEP_RESULT if "step_of" in job else _NO_RESULT
     timing = "" if "waits_for" in job else _timing(job)  # the job's delay is only the time until a worker looks at it again
+    state = explanation if is_unexplained else f"{job['state']}, {timing}".removesuffix(", ")
+    if successor := job.get("dead_again"):
+        queue, _, _ = job["id"].partition(":")
+        state = f"redriven, and dead again as {queue}:{successor['partition']}:{successor['offset']}"
     _print_fields(
         {
-            "state": explanation if is_unexplained else f"{job['state']}, {timing}".removesuffix(", "),
+            "state": state,
             "waits for": _wait_text(job),
             "version": job.get("version"),
             "redriven as": job.get("redriven_as"),

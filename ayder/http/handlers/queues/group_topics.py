@@ -26,7 +26,7 @@ from ayder.http.api.errors import WRITE_ERRORS
 from ayder.http.context import Context, linearizable, require_ready
 from ayder.http.handlers.consume.group_reads import has_commit
 from ayder.http.handlers.queues.routes import target
-from ayder.http.handlers.queues.settings import check_dead_letter
+from ayder.http.handlers.queues.settings import HIDE_LETTERS, check_dead_letter, require_no_hidden_letters
 from ayder.http.handlers.shared.lookups import path_name
 from ayder.http.handlers.shared.running_readers import FORCE, check_readers
 from ayder.http.messages import HandlerResult, Request, Response, Work, json_response
@@ -64,6 +64,7 @@ def set_dead_letter(context: Context, request: Request, parameters: tuple[bytes,
             text = f"workers use topic {topic.name!r} as the queue {group!r}; nothing happened. Stop them, or use another group"
             raise AyderError(ErrorCode.QUEUE_BUSY, text, group=group)
 
+        await require_no_hidden_letters(context, request, topic, group, name)
         await context.queues.writer.dead_letter_topic(name, topic)
         response = api.GroupTopic(ok=True, group=group, topic=topic.name, dead_letter=name)
         if queue is None or queue.settings != change(queue.settings):  # every member sends this request
@@ -144,9 +145,16 @@ ROUTES = (
         set_dead_letter,
         Scope("consume", 1),
         summary="Set a consumer group's dead-letter topic",
+        parameters=(HIDE_LETTERS,),
         request=GroupTopicBody,
         response=api.GroupTopic,
-        errors=(*WRITE_ERRORS, ErrorCode.TOPIC_NOT_FOUND, ErrorCode.NOT_SUPPORTED, ErrorCode.QUEUE_BUSY),
+        errors=(
+            *WRITE_ERRORS,
+            ErrorCode.TOPIC_NOT_FOUND,
+            ErrorCode.NOT_SUPPORTED,
+            ErrorCode.QUEUE_BUSY,
+            ErrorCode.CONDITION_FAILED,
+        ),
     ),
     Route(
         "DELETE",

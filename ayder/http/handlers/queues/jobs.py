@@ -24,6 +24,7 @@ from ayder.broker.queues.operations.job_list import (
     STATES,
     ListedJob,
     UnfinishedJobs,
+    dead_again,
     dead_job,
     dead_jobs,
     newest_dead_jobs,
@@ -71,7 +72,7 @@ _STATE: Final = Text("state", "List only jobs in this state; by default, all but
 _LIMIT: Final = Limit(description="Maximum number of jobs", most=MAX_JOBS)
 _CURSOR: Final = Text("cursor", "The `next_cursor` of the previous page")
 _NEWEST_FIRST: Final = Flag("newest_first", "1: with `state=dead`, begin with the newest dead letter", as_integer=True)
-_DETAILS: Final = Flag("details", "1: also return the record and the stored failure", as_integer=True)
+_DETAILS: Final = Flag("details", "1: also return the record, the stored failure and `dead_again`", as_integer=True)
 
 
 class JobId(msgspec.Struct, forbid_unknown_fields=True):
@@ -286,9 +287,10 @@ def get_job(context: Context, request: Request, parameters: tuple[bytes, ...]) -
             raise AyderError(ErrorCode.JOB_NOT_FOUND, message, topic=topic.name, **position._asdict())
         # A job only moves from the queue to the dead letters, so searching in this order cannot miss it.
         job = await unfinished_jobs(context, queue, topic, "").one(position)
-        dead = context.queues.dead_letters.topic_of(queue)
+        index = context.queues.dead_letters
+        dead = index.topic_of(queue)
         may_read_dead = request.principal.allows("read", queue.settings.dead_letter)
-        job = job or await dead_job(context.fetcher, context.queues.dead_letters, queue, topic, position)
+        job = job or await dead_job(context.fetcher, index, queue, topic, position)
         if job is None or (job.state == DEAD and not may_read_dead):
             fields = api.Job(ok=True, **position_fields(position), state=FINISHED if job is None else DEAD)
             job = None
@@ -297,6 +299,8 @@ def get_job(context: Context, request: Request, parameters: tuple[bytes, ...]) -
 
         if not with_details:
             return json_response(fields)
+        if fields["state"] == FINISHED and (successor := await dead_again(context.fetcher, index, queue, topic, position)):
+            fields["dead_again"] = position_fields(successor)
         if job is not None and job.dead_letter is not None and dead is not None:  # retention may have deleted the original
             return await _with_record(context, queue, dead, job.dead_letter, fields)
         return await _with_record(context, queue, topic, position, fields)

@@ -247,7 +247,7 @@ async def test_a_forwarded_copy_reaches_every_reader():
         await finish_all(client, "nack")
         await redrive_all(client)
         (job,) = await receive(client)
-        assert job["headers"] == {"trace": "17", "ayder-only-for": "g"}
+        assert job["headers"] == {"trace": "17", "ayder-only-for": "g", "ayder-first-job": "0 0"}
         await send(
             client, {"value": "{}", "headers": job["headers"]}, {"value": "{}", "headers": {"ayder-erased": ""}}, topic="next"
         )
