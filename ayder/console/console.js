@@ -63,7 +63,7 @@ function decoded(part) {
   }
 }
 
-function open() {
+function open({ movesFocus = false } = {}) {
   currentView.abort();
   closeDialogs();
   currentView = new AbortController();
@@ -86,6 +86,9 @@ function open() {
     const content = h("div.view");
     viewFrame.replaceChildren(content);
     await view({ page: content, path, query, signal: attempt.signal, monitor });
+    // The link that had the focus is gone, or is far from the view.
+    const start = content.querySelector(".panel") ?? page;
+    if (movesFocus && !signal.aborted && !page.contains(document.activeElement)) start.focus({ preventScroll: true });
   });
 }
 
@@ -162,7 +165,7 @@ function shortcut(event) {
 }
 
 addEventListener("hashchange", () => {
-  if (!session.signal.aborted && hasToken()) open();
+  if (!session.signal.aborted && hasToken()) open({ movesFocus: true });
 });
 addEventListener("keydown", shortcut);
 onSignedOut(() => {

@@ -10,13 +10,13 @@ from typing import Final
 
 from ayder.model.origin import FIRST_WRITTEN
 from ayder.model.records import TOMBSTONE_HEADER
-from ayder.model.redriven import DEAD_PREFIX, ONLY_FOR
+from ayder.model.redriven import DEAD_PREFIX, FIRST_JOB, ONLY_FOR
 
 LATE_PREFIX: Final = "ayder-late-"
 """The prefix of the headers that say where a late record came from."""
 PIPELINE_HEADERS: Final = frozenset({"sql-source", "sql-topic", "sql-partition", "sql-offset", "sql-error"})
 """The headers that a SQL pipeline adds to its rows and dead letters."""
-_NOT_COPIED: Final = PIPELINE_HEADERS | {ONLY_FOR, FIRST_WRITTEN, TOMBSTONE_HEADER}
+_NOT_COPIED: Final = PIPELINE_HEADERS | {ONLY_FOR, FIRST_JOB, FIRST_WRITTEN, TOMBSTONE_HEADER}
 _PREFIXES_NOT_COPIED: Final = ("ayder-deliver-", DEAD_PREFIX, LATE_PREFIX)
 
 

@@ -1,14 +1,14 @@
-// Evaluates cluster health as "good", "warn" or "bad", and describes each problem.
+// Shows the health that the node reports as "good", "warn" or "bad", and lists the problems. It judges no member itself.
 
-import { count, plural } from "../shared/dom.js";
+import { plural } from "../shared/dom.js";
 
 const FULL = 0.85;
-const STATES = { behind: "is lagging", repairing: "is being repaired", unreachable: "is unreachable" };
+const STATES = { ready: "has a problem", behind: "is lagging", repairing: "is being repaired", unreachable: "is unreachable" };
 const NO_LEADER = { level: "bad", text: "No leader", detail: "Reads and writes fail until a majority of voters elects one." };
 const ORDER = ["good", "warn", "bad"];
 
 /** Return the health level for a node's state. */
-export const levelOf = ({ state }) => ({ ready: "good", "not ready": "bad", unreachable: "bad" })[state] ?? "warn";
+export const levelOf = ({ healthy, state }) => (healthy ? "good" : ({ "not ready": "bad", unreachable: "bad" }[state] ?? "warn"));
 
 /** Return `{level, title, problems}` for a `Monitor`. `problems` is `[{level, text, detail, href}]`, most severe first. */
 export function health({ reading, lost, nodes }) {
@@ -22,7 +22,7 @@ export function health({ reading, lost, nodes }) {
     [
       ...(ready.leader === null ? [NO_LEADER] : []),
       ...(ready.reasons ?? []).map((reason) => ({ level: "bad", text: `${nodeId} is not ready`, detail: reason })),
-      ...nodes.filter(({ state }) => state in STATES).map((node) => nodeProblem(node, nodes)),
+      ...clusterProblems(ready, nodes),
       ...(ready.warnings ?? []).map(warningProblem),
       ...metricWarnings(reading),
     ],
@@ -37,20 +37,18 @@ function summarise(problems, nodes = []) {
   return { level: worst?.level ?? "good", title: worst?.text ?? healthy, problems };
 }
 
-function nodeProblem(node, nodes) {
-  const lag = node.lag_entries ? `It lags by ${plural(node.lag_entries, "log entry", "log entries")}.` : "";
-  const detail = [node.state === "unreachable" ? quorumStatus(nodes) : "", lag, node.reason].filter(Boolean).join(" ");
-  return { level: levelOf(node), text: `${node.node_id} ${STATES[node.state]}`, detail, href: "#/cluster" };
+function clusterProblems({ cluster, leader }, nodes) {
+  if (!cluster || cluster.healthy) return [];
+  const summary = `${cluster.summary[0].toUpperCase()}${cluster.summary.slice(1)}.`;
+  const problems = nodes.filter(({ healthy, state }) => !healthy && state in STATES).map((node) => nodeProblem(node, summary));
+  if (problems.length || leader === null) return problems;
+  return [{ level: "warn", text: "The cluster needs attention", detail: summary, href: "#/cluster" }];
 }
 
-/** Describe whether the reachable voters still form the quorum that writes need. */
-function quorumStatus(nodes) {
-  const voters = nodes.filter(({ role }) => role !== "learner");
-  const reachable = voters.filter(({ state }) => state !== "unreachable").length;
-  const spare = reachable - Math.floor(voters.length / 2) - 1;
-  const prefix = `${count(reachable)} of ${voters.length} voters are reachable.`;
-  if (spare < 0) return `${prefix} Writes are unavailable until a majority is back.`;
-  return `${prefix} Writes continue${spare ? "" : ", but will stop if another voter fails"}.`;
+function nodeProblem(node, summary) {
+  const lag = node.lag_entries ? `It lags by ${plural(node.lag_entries, "log entry", "log entries")}.` : "";
+  const detail = [summary, lag, node.reason && `Cause: ${node.reason}.`].filter(Boolean).join(" ");
+  return { level: levelOf(node), text: `${node.node_id} ${STATES[node.state]}`, detail, href: "#/cluster" };
 }
 
 function warningProblem(warning) {

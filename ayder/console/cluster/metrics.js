@@ -1,4 +1,4 @@
-// Polls the node's metrics every two seconds while the tab is visible, and derives rates, chart history and node states.
+// Polls the node's metrics every two seconds while the tab is visible, and derives rates and chart history.
 
 import { fetchHistory, fetchStatus, get } from "../shared/api.js";
 import { repeat } from "../shared/polling.js";
@@ -8,6 +8,7 @@ const HISTORY_MS = 60 * 60_000;
 const HISTORY_INTERVAL_MS = 10_000;
 const GAP_MS = 15_000;
 const TIMEOUT_MS = 4000;
+const NOTHING_KNOWN = { healthy: false, role: null, lag_entries: null, reason: null };
 const SERIES = /^([a-z_0-9]+)(?:\{(.*)\})? (\S+)$/i;
 const LABEL = /(\w+)="((?:[^"\\]|\\.)*)"/g;
 
@@ -130,7 +131,7 @@ const milliseconds = (seconds) => (seconds === null ? null : seconds * 1000);
  * Polls the node while the tab is visible.
  *
  * `reading` is the latest reading, or null before the first. `lost` is the error from the last attempt, or null. `history` holds
- * the last hour's chart points, and `nodes` holds the state of each cluster member. `isAdmin` says whether the token
+ * the last hour's chart points, and `nodes` holds the members as the node reports them. `isAdmin` says whether the token
  * has the scope `admin`, and is null until that is known.
  */
 export class Monitor extends EventTarget {
@@ -139,13 +140,12 @@ export class Monitor extends EventTarget {
   history = [];
   nodes = [];
   isAdmin = null;
-  #members = null;
   #urls = new Map(); // they outlast a failure, when the links to other nodes are needed most
   #historyLoadedAt = 0;
 
   /** Poll until the signal aborts, dispatching a `reading` event after each attempt. */
   async run(signal) {
-    const steps = [() => this.#read(signal), () => this.#readNodes(signal)];
+    const steps = [() => this.#read(signal), () => this.#readUrls(signal)];
     await Promise.all(steps.map((step) => repeat(INTERVAL_MS, signal, step, { isRegular: true })));
   }
 
@@ -181,50 +181,28 @@ export class Monitor extends EventTarget {
     }
   }
 
-  /** Ask the leader for the members' states. If it cannot provide them, `#publish` falls back to this node's metrics. */
-  async #readNodes(signal) {
+  /** Ask the leader for the members' URLs, which only an administrator may see. */
+  async #readUrls(signal) {
     try {
-      this.#members = (await get(["ha", "nodes"], { signal, timeout: TIMEOUT_MS, optional: true })).nodes;
+      const { nodes } = await get(["ha", "nodes"], { signal, timeout: TIMEOUT_MS, optional: true });
+      for (const { node_id: id, http_url: url } of nodes) this.#urls.set(id, url);
       this.isAdmin = true;
     } catch (error) {
       if (signal.aborted) return false;
       if (error.status === 401 || error.status === 403) this.isAdmin = false;
-      this.#members = null;
     }
     if (this.reading) this.#publish();
     return this.isAdmin !== false;
   }
 
   #publish() {
-    const listed = this.#members?.filter(({ role }) => role !== "none");
-    for (const { node_id: id, http_url: url } of listed ?? []) this.#urls.set(id, url);
-    const fromLeader = this.reading?.ready.leader === null ? null : listed;
-    const nodes = fromLeader ?? membersFromMetrics(this.reading);
+    const nodes = this.reading?.ready.cluster?.nodes ?? [];
     this.nodes = nodes.map((node) => ({
       ...node,
       http_url: this.#urls.get(node.node_id),
-      ...(this.lost && { state: node.node_id === this.reading.node ? "unreachable" : "unknown", role: null, lag_entries: null }),
+      ...(node.node_id === this.reading.node && !this.reading.ready.ready && { state: "not ready", healthy: false }),
+      ...(this.lost && { ...NOTHING_KNOWN, state: node.node_id === this.reading.node ? "unreachable" : "unknown" }),
     }));
     this.dispatchEvent(new Event("reading"));
   }
-}
-
-/** Without a leader, no node is ready. */
-function peerState(reading, isConnected) {
-  if (!isConnected) return "unreachable";
-  return reading.ready.leader === null ? "not ready" : "ready";
-}
-
-function membersFromMetrics(reading) {
-  if (!reading) return [];
-  const { role, leader, ready } = reading.ready;
-  const state = { true: "ready", false: "not ready" }[ready] ?? "unknown";
-  const mine = { node_id: reading.node, role: ["leader", "learner"].includes(role) ? role : "voter", state, lag_entries: null };
-  const others = (reading.families.get("ayder_raft_peer_connected") ?? []).map(({ labels: { peer }, value }) => ({
-    node_id: peer,
-    role: peer === leader ? "leader" : "voter",
-    state: peerState(reading, value),
-    lag_entries: reading.value("ayder_raft_peer_lag_entries", { peer }),
-  }));
-  return [mine, ...others].sort((a, b) => a.node_id.localeCompare(b.node_id));
 }

@@ -1,17 +1,18 @@
 // Consumer group views: committed offsets, lag, members, offset reset and deletion.
 
 import { followerNote } from "../cluster/cluster.js";
-import { deadBadge } from "../queues/queues.js";
+import { deadBadge } from "../queues/queue_parts.js";
 import { action, askToConfirm, form, sheet } from "../shared/actions.js";
-import { get, InputError, listAll, write } from "../shared/api.js";
-import { deleteProgress } from "../shared/deletion.js";
+import { get, listAll, write } from "../shared/api.js";
 import { ago, count, dateTime, h, lagText, plural, show, sum, TIME_LABEL } from "../shared/dom.js";
+import { fetchEffect, figure, UNCOUNTED } from "../shared/effects.js";
 import { ChoiceField, dropdown, field } from "../shared/fields.js";
+import { deleteProgress } from "../shared/forcing.js";
 import { groupUrl, queueUrl, recordUrl, topicLink } from "../shared/location.js";
 import { resultNotice } from "../shared/notifications.js";
-import { filterField, pageLinks, problemCount, properties, Table } from "../shared/parts.js";
+import { NamedList } from "../shared/paging.js";
+import { problemCount, properties, Table } from "../shared/parts.js";
 import { poll } from "../shared/polling.js";
-import { offsetAtTime } from "../topics/reading.js";
 
 const PAGE = 1000;
 const SHOWN_PROBLEMS = 20;
@@ -64,7 +65,7 @@ function lagIn(reading, group) {
   };
 }
 
-function listView({ page, query, signal, monitor }) {
+function listView({ page, signal, monitor }) {
   const table = new Table(
     [
       { title: "Group", kind: "wide", of: nameOf, by: ({ group }) => group },
@@ -73,21 +74,14 @@ function listView({ page, query, signal, monitor }) {
     ],
     { key: (item) => item.group, empty: "No consumer groups found. A group is created when it first reads a topic." },
   );
-  const more = h("p.buttons");
-  const after = query.get("after");
-  let groups = null;
-  const update = () => groups && table.update(groups.filter(({ group }) => filter.matches(group)));
-  const filter = filterField("Filter groups", update);
+  const list = new NamedList(table, ["broker", "groups"], { size: PAGE, textOf: ({ group }) => group, signal });
   const problems = h("div");
-  const title = h("div.title", {}, h("h1", {}, "Consumer groups"), h("div.tools", {}, filter.element));
-  page.append(title, problems, table.element, more);
+  const title = h("div.title", {}, h("h1", {}, "Consumer groups"), h("div.tools", {}, list.filter.element));
+  page.append(title, problems, table.element, list.pages);
   page.append(followerNote(monitor, signal, "the lag of groups that have not committed, or that read rocket topics"));
-  monitor.follow(signal, update);
+  monitor.follow(signal, () => table.items.length && table.update());
   poll(5000, signal, async () => {
-    const listed = await get(["broker", "groups"], { query: { limit: PAGE, after }, signal });
-    groups = listed.groups;
-    update();
-    show(more, pageLinks(listed.next_after));
+    await list.load();
     const troubled = await get(["broker", "groups"], { query: { problems: 1, limit: SHOWN_PROBLEMS }, signal });
     show(problems, troubled.groups.flatMap((item) => groupProblems(item, nameOf(item))).slice(0, SHOWN_PROBLEMS));
   });
@@ -105,7 +99,7 @@ export function topicGroupsView({ page, topic, signal }) {
   );
   page.append(table.element);
   poll(3000, signal, async () => {
-    table.update((await get(["broker", "groups"], { query: { topic: topic.name, limit: PAGE }, signal })).groups);
+    table.update(await listAll(["broker", "groups"], signal, { topic: topic.name }));
   });
 }
 
@@ -135,9 +129,8 @@ function groupView({ page, path: [group], signal }) {
   );
   const members = memberList();
   const reset = resetForm(group);
-  let latest = null;
   const load = async () => {
-    latest = await get(["broker", "groups", group], { signal });
+    const latest = await get(["broker", "groups", group], { signal });
     const { lag, lag_seconds: seconds, removed, partitions } = latest;
     table.update(partitions);
     members.update(latest.members);
@@ -165,7 +158,7 @@ function groupView({ page, path: [group], signal }) {
     head,
     table.element,
     members.element,
-    deleteSection(group, () => latest),
+    deleteSection(group),
   );
   poll(2000, signal, load);
 }
@@ -228,47 +221,29 @@ function resetForm(group) {
     const where = partition.value ? `partition ${partition.value} of ${topic.value}` : `all partitions of ${topic.value}`;
     const targets = { offset: `offset ${offset.value}`, time: dateTime(new Date(time.value).getTime()) };
     const target = targets[to.value] ?? to.selectedOptions[0].text;
+    const instant = time.value && new Date(time.value).toISOString();
+    const positions = { offset: `offset:${offset.valueAsNumber}`, time: `time:${instant}` };
     const only = partition.value ? { partition: Number(partition.value) } : {};
-    const offsetIn = {
-      earliest: (item) => item.log_start_offset,
-      latest: (item) => item.high_watermark,
-      offset: (item) => Math.min(Math.max(Number(offset.value), item.log_start_offset), item.high_watermark),
-      time: (item) => offsetAtTime(topic.value, item, new Date(time.value).getTime()),
-    }[to.value];
-    const effect = await describeReset(group, topic.value, only.partition, offsetIn);
+    const body = { topic: topic.value, to: positions[to.value] ?? to.value, ...only };
+    const path = ["broker", "groups", group, "reset"];
+    const effect = await fetchEffect(path, body);
     const advice =
       redriveRole(group) ?? "Consumers that share follow the reset. Stop any others first, or their commits will undo it.";
-    if (!(await askToConfirm(`Reset ${group}?`, `Resets ${where} to ${target}. ${effect} ${advice}`, "Reset"))) return;
-    if (to.value === "offset") await moveTo(group, topic.value, only.partition, Number(offset.value));
-    else {
-      const position = to.value === "time" ? `time:${new Date(time.value).toISOString()}` : to.value;
-      await write("POST", ["broker", "groups", group, "reset"], { body: { topic: topic.value, to: position, ...only } });
-    }
+    const consequence = `Resets ${where} to ${target}. ${describeReset(effect)} ${advice}`;
+    if (!(await askToConfirm(`Reset ${group}?`, consequence, "Reset"))) return;
+    await write("POST", path, { body: { ...body, end_cursor: effect?.end_cursor } });
     show(outcome, resultNotice(`Reset ${group} to ${target}.`));
   });
   return { element, addTopics: (names) => topic.addOptions(names) };
 }
 
-/** Say how many records a reset would skip and repeat. `offsetIn` returns the group's new next offset in a partition. */
-async function describeReset(group, topic, partition, offsetIn) {
-  const { partitions } = await get(["broker", "groups", group]);
-  const affected = partitions.filter((item) => item.topic === topic && (partition === undefined || item.partition === partition));
-  const moves = await Promise.all(affected.map(async (item) => (await offsetIn(item)) - next(item)));
-  const [skipped, repeated] = [sum(moves, (move) => Math.max(0, move)), sum(moves, (move) => Math.max(0, -move))];
-  return `The group will skip ${plural(skipped, "record")} and read ${plural(repeated, "record")} again.`;
-}
-
-/** Reset a group to an offset. When all partitions are reset, the offset is clamped to each partition's range. */
-async function moveTo(group, topic, partition, offset) {
-  const { partitions, topic_id: id } = await get(["broker", "topics", topic]);
-  const body = partitions
-    .filter((item) => partition === undefined || item.partition === partition)
-    .map((item) => {
-      const next = partition === undefined ? Math.min(Math.max(offset, item.log_start_offset), item.high_watermark) : offset;
-      return { topic, topic_id: id, group, partition: item.partition, next_offset: next, reset: true };
-    });
-  if (!body.length) throw new InputError(`${topic} has no partition ${partition}`);
-  await write("POST", ["broker", "commit"], { body });
+function describeReset(effect) {
+  if (!effect) return `That skips records, or repeats them. ${UNCOUNTED}`;
+  if (effect.is_queue) {
+    const skipped = figure(effect, "skipped", "unfinished job");
+    return `The queue will skip ${skipped}, and ${figure(effect, "repeated", "finished job")} will run again.`;
+  }
+  return `The group will skip ${figure(effect, "skipped", "record")} and read ${figure(effect, "repeated", "record")} again.`;
 }
 
 /** Return elements that list the group's queues if it has several, because they may belong to different applications. */
@@ -282,12 +257,12 @@ async function sharedQueues(group) {
   ];
 }
 
-function deleteSection(group, latestInfo) {
+function deleteSection(group) {
   const outcome = h("div.outcome");
   const remove = action(
     "Delete group",
     async () => {
-      const { lag, partitions, members } = latestInfo() ?? (await get(["broker", "groups", group]));
+      const { lag, partitions, members } = await get(["broker", "groups", group]);
       const lost =
         `The group's queues and its offsets in ${plural(partitions.length, "partition")} will be deleted. It has ` +
         `${plural(lag, "record")} left to process. A new group with this name starts from scratch.`;

@@ -1,20 +1,21 @@
 // KV store views: namespaces, their keys, and an editor that uses compare-and-set.
 
 import { action, askToConfirm, form, sheet } from "../shared/actions.js";
-import { ApiError, fetchTime, get, InputError, write } from "../shared/api.js";
+import { ApiError, fetchTime, get, write } from "../shared/api.js";
 import { bytes, count, dateTime, h, keyText, plural, show } from "../shared/dom.js";
 import { EditForm } from "../shared/edit_form.js";
-import { field, fieldRow, NumberField, TextAreaField, TextField } from "../shared/fields.js";
+import { field, fieldRow, NumberField, SwitchField, TextAreaField, TextField } from "../shared/fields.js";
 import { setParameters } from "../shared/location.js";
 import { notify } from "../shared/notifications.js";
-import { pageLinks, properties, Table, viewButton } from "../shared/parts.js";
+import { fillPage, NamedList, showPage } from "../shared/paging.js";
+import { properties, Table, viewButton } from "../shared/parts.js";
 import { poll, refreshNow } from "../shared/polling.js";
 import { exactTextOf, fromBase64, textOf, valueView } from "../shared/values.js";
 
 const PAGE = 100;
 const PREVIEW = 200;
 const SCAN_PAGE = 1000;
-const MAX_SCANNED = 10_000;
+const MAX_REQUESTS = 10;
 const MAX_LOG_LAG_MS = 10_250; // as in kv/expiry_loop.py
 const FIRST_PAGE = { after: null, after_b64: null };
 
@@ -30,10 +31,22 @@ const put = (namespace, key, value, version, ttlMs) =>
     query: { cas: version, ttl_ms: ttlMs || null },
   });
 
-const ttlField = (options) => new NumberField("TTL (seconds)", { unit: 1000, ...options });
+class TtlField extends NumberField {
+  isConverted = true; // into a time of expiry
+
+  constructor(options) {
+    super("TTL (seconds)", { unit: 1000, ...options });
+  }
+
+  parse(text) {
+    const ttl = super.parse(text);
+    if (ttl === 0) throw this.refuse("this must be more than 0, or empty");
+    return ttl;
+  }
+}
 
 // -- namespaces --------------------------------------------------------------------------------------------------------
-function namespacesView({ page, query, signal }) {
+function namespacesView({ page, signal }) {
   const columns = [{ title: "Namespace", kind: "wide", of: (name) => h("a", { href: keyUrl(name) }, name), by: (name) => name }];
   const table = new Table(columns, {
     key: (name) => name,
@@ -48,14 +61,10 @@ function namespacesView({ page, query, signal }) {
   const another = form([h("div.fields", {}, field("Namespace", name, "Enter a new or existing name."))], "Open", () => {
     location.hash = keyUrl(name.value);
   });
-  const more = h("p.buttons");
-  const after = query.get("after");
-  page.append(h("h1", {}, "KV store"), table.element, more, another);
-  poll(5000, signal, async () => {
-    const listed = await get(["kv"], { query: { limit: PAGE, after }, signal });
-    table.update(listed.namespaces);
-    show(more, pageLinks(listed.next_after));
-  });
+  const list = new NamedList(table, ["kv"], { field: "namespaces", size: PAGE, textOf: String, signal });
+  const title = h("div.title", {}, h("h1", {}, "KV store"), h("div.tools", {}, list.filter.element));
+  page.append(title, table.element, list.pages, another);
+  poll(5000, signal, () => list.load());
 }
 
 // -- one namespace -----------------------------------------------------------------------------------------------------
@@ -83,52 +92,38 @@ function namespaceView({ page, path: [namespace], query, signal }) {
   const search = h("input", { type: "search", value: query.get("prefix") ?? "", placeholder: "any", spellcheck: "false" });
   const substring = h("input", { type: "search", value: query.get("contains") ?? "", placeholder: "any", spellcheck: "false" });
   const more = h("p.buttons");
-  let after = Object.fromEntries([...query].filter(([name]) => name in FIRST_PAGE));
-  let next = {};
+  const given = [...query].filter(([name]) => name in FIRST_PAGE);
+  let start = given.length ? Object.fromEntries(given) : null;
+  let next = null;
+  const turnTo = (cursor) => {
+    start = cursor;
+    setParameters({ ...FIRST_PAGE, ...cursor });
+    refreshNow();
+  };
   const load = async () => {
-    if (substring.value) return scan();
-
-    const listed = await get(["kv", namespace], { query: { limit: PAGE, prefix: search.value, values: 1, ...after }, signal });
-    table.update(listed.items);
-    next = listed.next_after_b64 ? { after_b64: listed.next_after_b64 } : { after: listed.next_after };
-    // `show` keeps a button whose label is unchanged, so its target is looked up when it is clicked.
-    const pageButton = (text, to) =>
-      viewButton(text, () => {
-        after = to();
-        setParameters({ ...FIRST_PAGE, ...after });
-        refreshNow();
-      });
+    const [prefix, wanted, from] = [search.value, substring.value.toLowerCase(), start];
+    let scanned = 0;
+    const read = async (cursor) => {
+      const limit = wanted ? SCAN_PAGE : PAGE;
+      const listed = await get(["kv", namespace], { query: { limit, prefix, values: 1, ...cursor }, signal });
+      scanned += listed.items.length;
+      return { items: listed.items.filter(({ key }) => (key ?? "").toLowerCase().includes(wanted)), next: cursorAfter(listed) };
+    };
+    const found = await fillPage(read, from, PAGE, MAX_REQUESTS);
+    if (prefix !== search.value || wanted !== substring.value.toLowerCase() || from !== start) return; // another load follows
+    if (found.start !== start) turnTo(found.start);
+    showPage(table, found);
+    next = found.next; // `show` keeps a button whose label is unchanged, so its target is looked up when it is clicked
     show(
       more,
-      Object.keys(after).length > 0 && pageButton("First page", () => ({})),
-      (listed.next_after ?? listed.next_after_b64) && pageButton("Next page", () => next),
+      start && viewButton("First page", () => turnTo(null)),
+      next && viewButton("Next page", () => turnTo(next)),
+      wanted !== "" && h("span.quiet", {}, `Found ${plural(found.items.length, "key")} in ${count(scanned)} scanned.`),
     );
   };
-  /** Show the keys that contain the search text, scanning at most `MAX_SCANNED` keys. */
-  const scan = async () => {
-    const [wanted, found] = [substring.value.toLowerCase(), []];
-    let [from, scanned] = [{}, 0];
-    do {
-      const options = { query: { limit: SCAN_PAGE, prefix: search.value, values: 1, ...from }, signal };
-      const listed = await get(["kv", namespace], options);
-      found.push(...listed.items.filter(({ key }) => key?.toLowerCase().includes(wanted)));
-      scanned += listed.items.length;
-      from = listed.next_after_b64
-        ? { after_b64: listed.next_after_b64 }
-        : listed.next_after
-          ? { after: listed.next_after }
-          : null;
-    } while (from && found.length < PAGE && scanned < MAX_SCANNED);
-    if (wanted !== substring.value.toLowerCase()) return; // the search text changed during the scan
-    table.update(found);
-    const hint = from ? " More keys were not scanned; narrow the search with a prefix." : "";
-    const summary = `Found ${plural(found.length, "key")} in ${count(scanned)} scanned.${hint}`;
-    show(more, h("span.quiet", {}, summary));
-  };
   const changed = () => {
-    after = {};
-    setParameters({ ...FIRST_PAGE, prefix: search.value, contains: substring.value });
-    refreshNow();
+    setParameters({ prefix: search.value, contains: substring.value });
+    turnTo(null);
   };
   search.addEventListener("input", changed);
   substring.addEventListener("input", changed);
@@ -142,6 +137,11 @@ function namespaceView({ page, path: [namespace], query, signal }) {
   poll(3000, signal, load);
 }
 
+function cursorAfter({ next_after: after, next_after_b64: encoded }) {
+  if (encoded) return { after_b64: encoded };
+  return after ? { after } : null;
+}
+
 /** Return the decoded size, in bytes, of an item's base64 value. */
 const sizeOf = ({ value }) => (value.length / 4) * 3 - (value.endsWith("==") ? 2 : value.endsWith("=") ? 1 : 0);
 
@@ -153,7 +153,7 @@ function preview(content) {
 function newKey(namespace) {
   const key = new TextField("Key", { required: true });
   const value = new TextAreaField("Value", { rows: 4 });
-  const ttl = ttlField({ placeholder: "never" });
+  const ttl = new TtlField({ placeholder: "never" });
   const create = form([fieldRow(key, ttl), value.element], "Create key", async () => {
     await put(namespace, key.value, value.value, 0, ttl.value).catch((error) => {
       if (error.code === "cas_mismatch") error.message = "this key already exists; open it to change its value";
@@ -175,16 +175,16 @@ const breadcrumbs = (...names) =>
   );
 
 // -- one key -----------------------------------------------------------------------------------------------------------
-/** Return a key's `content`, its `value` as text or null, its `version`, any `expiry`, and the `logTime` of the read. */
+/** Return a key's `content`, its `value` as text or null, its `revision`, any `expiry`, and the `logTime` of the read. */
 async function readEntry(namespace, key, signal) {
   // A key sorts first among the keys that it prefixes, so one listing returns its value, version and expiry atomically.
   const { items, log_time_ms: logTime } = await get(["kv", namespace], { query: { prefix: key, limit: 1, values: 1 }, signal });
   if (items[0]?.key !== key) {
     throw new ApiError(404, { message: "this key does not exist; it may have expired or been deleted", outcome: "not_applied" });
   }
-  const [{ value, cas: version, expires_at_ms: expiry }] = items;
+  const [{ value, cas: revision, expires_at_ms: expiry }] = items;
   const content = fromBase64(value);
-  return { content, value: exactTextOf(content), version, expiry, logTime };
+  return { content, value: exactTextOf(content), revision, expiry, logTime };
 }
 
 /** Return the TTL that keeps an entry's expiry. The time of an idle log lags, and a node's own clock may be wrong. */
@@ -194,13 +194,15 @@ async function remainingMs({ expiry, logTime }) {
   return Math.max(1, expiry - logTime - lag);
 }
 
+const expiryText = ({ expiry }) => (expiry ? dateTime(expiry) : "never");
+
 function keyView({ page, path: [namespace, key], signal }) {
   const [about, binary, outcome] = [h("div"), h("div"), h("div.outcome")];
   const read = () => readEntry(namespace, key, signal);
   const editor = keyEditor(namespace, key, read);
   let shown = null;
   const remove = async () => {
-    const { content, version } = shown;
+    const { content, revision: version } = shown;
     const condition = `The key and its value (${bytes(content.length)}) are deleted only if it is still at version ${version}.`;
     if (!(await askToConfirm(`Delete ${keyText(key)}?`, condition, "Delete key"))) return;
     await write("DELETE", ["kv", namespace, key], { query: { cas: version } });
@@ -216,30 +218,41 @@ function keyView({ page, path: [namespace, key], signal }) {
     show(
       about,
       properties([
-        ["Version", count(shown.version)],
+        ["Version", count(shown.revision)],
         ["Size", bytes(shown.content.length)],
-        ["Expires", shown.expiry ? dateTime(shown.expiry) : "never"],
+        ["Expires", expiryText(shown)],
       ]),
     );
     show(binary, shown.value === null && valueView(null, shown.content));
     editor.refresh(shown);
-    editor.element.hidden = shown.value === null && !editor.isEdited;
     content.hidden = false;
   });
 }
 
+/** Return the `element` and `refresh` of the form that changes a key's value, unless that is binary, and its expiry. */
 function keyEditor(namespace, key, read) {
   const value = new TextAreaField("Value", { rows: 12 });
-  const ttl = ttlField({ placeholder: "unchanged", hint: "Counts from now; 0 for never" });
-  ttl.isConverted = true; // into a time of expiry
-  return new EditForm([value.element, fieldRow(ttl)], "Save", {
-    fields: { value, ttl },
+  const ttl = new TtlField({ placeholder: "unchanged", hint: "Counts from now" });
+  const persists = new SwitchField("Remove the expiry");
+  persists.isConverted = true;
+  const editor = new EditForm([value.element, fieldRow(ttl, persists)], "Save", {
+    fields: { value, ttl, persists },
     read,
+    describe: (current) => [
+      ["Value", current.value === null ? `Binary, ${plural(current.content.length, "byte")}` : value.describe(current.value)],
+      ["Its expiry", expiryText(current)],
+    ],
     save: async (changes, current) => {
-      const text = changes.value ?? current.value;
-      if (text === null) throw new InputError("the value is now binary, which this form cannot save");
-      await put(namespace, key, text, current.version, changes.ttl ?? (await remainingMs(current)));
+      if (changes.persists && changes.ttl) throw ttl.refuse("leave this empty to remove the expiry");
+      const ttlMs = changes.persists ? null : (changes.ttl ?? (await remainingMs(current)));
+      await put(namespace, key, changes.value ?? current.content, current.revision, ttlMs);
       return `${keyText(key)} was saved.`;
     },
   });
+  const refresh = (entry) => {
+    editor.refresh(entry);
+    value.element.hidden = entry.value === null && !value.isEdited;
+    persists.element.hidden = !entry.expiry && !persists.isEdited;
+  };
+  return { element: editor.element, refresh };
 }

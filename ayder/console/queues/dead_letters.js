@@ -1,13 +1,15 @@
 // Dead-letter tab of the queue view: the dead letters that can be redriven, and the form that redrives many at once.
 
 import { form } from "../shared/actions.js";
-import { get, write } from "../shared/api.js";
+import { get, nullIfForbidden, write } from "../shared/api.js";
 import { h, plural, show, sum } from "../shared/dom.js";
 import { fieldRow, NumberField, SwitchField, TextField } from "../shared/fields.js";
 import { fragment, topicLink } from "../shared/location.js";
 import { resultNotice } from "../shared/notifications.js";
 import { curlDetails, errorNotice } from "../shared/parts.js";
 import { confirmRedrive, deadJobs, taskField } from "./jobs.js";
+
+const MAX_RECORDS = 10_000;
 
 /** Return the tab's `element` and its `load` function. `letters` is the queue's dead-letter topic, or null. */
 export function deadLetters(queue, letters) {
@@ -37,21 +39,33 @@ async function oldestDeadJobs(path, task, reason, maximum, signal) {
 function redriveForm(queue, list) {
   const task = new TextField("Task", { placeholder: "any", value: fragment().query.get("task") });
   const reason = new TextField("Reason prefix", { placeholder: "any" });
-  const limit = new NumberField("Maximum records", { min: 1, max: 10_000, value: 1000, required: true });
+  const limit = new NumberField("Maximum records", { min: 1, max: MAX_RECORDS, value: 1000, required: true });
   const force = new SwitchField("Include records whose key has since been deleted");
   const parts = [fieldRow((queue.hasTasks || task.value) && task, reason, limit), !queue.hasTasks && force.element];
   return form(parts, "Redrive", async (outcome) => {
     const jobs = list.selected("redrive");
-    const choice = { task: task.value, reason: reason.value, maximum: limit.value, force: force.value, jobs };
-    if (await confirmChoice(queue, choice)) await redrive(queue, choice, outcome);
+    if (jobs.length) {
+      const selection = { jobs, maximum: MAX_RECORDS, force: force.value };
+      if (await confirmRedrive(queue.path, jobs)) await redrive(queue, selection, outcome);
+      return;
+    }
+    const choice = { task: task.value, reason: reason.value, maximum: limit.value, force: force.value };
+    const { chosen, most } = await findMatches(queue, choice);
+    if (!most) show(outcome, h("p.quiet", {}, "No dead letter matches, so nothing was redriven."));
+    else if (await confirmMatches(queue, choice, chosen, most)) await redrive(queue, { ...choice, maximum: most }, outcome);
   });
 }
 
-/** Jobs that the user has selected need no further question. */
-async function confirmChoice({ topic, path, signal, hasTasks, latest }, { task, reason, maximum, force, jobs }) {
-  if (jobs.length) return confirmRedrive(path, jobs);
-  const chosen = hasTasks ? await oldestDeadJobs(path, task, reason ?? "", maximum, signal) : [];
-  const most = hasTasks ? chosen.length : Math.min(maximum, latest().dead_letters ?? maximum);
+/** Return the `most` dead letters that a redrive takes, and the `chosen` jobs if they had to be listed. */
+async function findMatches({ path, signal, hasTasks }, { task, reason, maximum }) {
+  const isListed = hasTasks || task || reason;
+  const chosen = isListed && (await oldestDeadJobs(path, task, reason ?? "", maximum, signal).catch(nullIfForbidden));
+  if (chosen) return { chosen, most: chosen.length };
+  const { dead_letters: pending } = await get(path, { query: { limit: 1 }, signal });
+  return { chosen: [], most: Math.min(maximum, pending ?? maximum) };
+}
+
+function confirmMatches({ topic, path }, { task, reason, force }, chosen, most) {
   const consequence = [
     task || reason ? "Those that match the form" : "None is selected, so all of them, oldest first,",
     `go back to ${topic}, and run again with new attempts.`,
@@ -61,7 +75,7 @@ async function confirmChoice({ topic, path, signal, hasTasks, latest }, { task, 
   return confirmRedrive(path, chosen, { question, consequence: consequence.filter(Boolean).join(" ") });
 }
 
-async function redrive({ path, signal }, { task, reason, maximum, force, jobs }, outcome) {
+async function redrive({ path, signal }, { task, reason, maximum, force, jobs = [] }, outcome) {
   const conditions = [
     task && { field: "value.task", op: "eq", value: task },
     reason && { field: "reason", op: "prefix", value: reason },

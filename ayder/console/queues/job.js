@@ -2,7 +2,7 @@
 
 import { get } from "../shared/api.js";
 import { count, duration, h, show } from "../shared/dom.js";
-import { queueBreadcrumbs, queueUrl, recordUrl } from "../shared/location.js";
+import { jobUrl, queueUrl, recordUrl } from "../shared/location.js";
 import { properties } from "../shared/parts.js";
 import { poll } from "../shared/polling.js";
 import { taskOutcome } from "../tasks/task_result.js";
@@ -10,8 +10,9 @@ import { queueTitle, recognise, taskQueue } from "../tasks/task_store.js";
 import { recordDetails } from "../topics/records.js";
 import { decodeMessages } from "../topics/schema_values.js";
 import { actionButton, appliesTo, applyAction, positionText, runningTime, stateBadge, taskName, workerName } from "./jobs.js";
+import { queueBreadcrumbs } from "./queue_parts.js";
 
-const LABELS = { "run-now": "Run now", cancel: "Cancel job", redrive: "Redrive" };
+const LABELS = { "run-now": "Run now", cancel: "Cancel job", redrive: "Redrive", discard: "Discard" };
 const FINISHED =
   "A finished job was acknowledged, cancelled or purged, or its dead letter was discarded or redriven as a new job. " +
   "The queue does not record which.";
@@ -42,11 +43,17 @@ export function jobView({ page, path: [topic, group, partition, offset], signal 
     show(breadcrumbs, queueBreadcrumbs(info), " ", h("a", { href: queueUrl(info) }, queueTitle(info)), " /");
     const job = await get(path, { signal });
     latest = job;
-    show(tools, buttons.map(([verb, element]) => appliesTo(verb, job) && element));
+    const showButtons = ({ isWaiting = false } = {}) => {
+      const isOffered = (verb) => appliesTo(verb, job) && !(verb === "run-now" && isWaiting); // a workflow would go on waiting
+      show(tools, buttons.map(([verb, element]) => isOffered(verb) && element));
+    };
     // The record may be large, so it is fetched only when the job has changed.
     const version = `${job.state} ${job.attempt}`;
     if (version !== shown) {
-      if (shown === null) show(status, jobStatus(job, null)); // in case the record cannot be read
+      if (shown === null) {
+        showButtons({ isWaiting: taskQueue(info) !== null }); // these two are for the case that the record cannot be read
+        show(status, jobStatus(job, null));
+      }
       details = await get(path, { query: { details: 1 }, signal });
       show(reason, failureReason(details));
       const title = details.record && details.record_topic !== topic ? "Dead letter" : "Record";
@@ -54,9 +61,12 @@ export function jobView({ page, path: [topic, group, partition, offset], signal 
       shown = version;
     }
     const ofTask = taskQueue(info) && (await taskOutcome(taskQueue(info), job, details.record, signal));
-    show(status, jobStatus(job, ofTask), !ofTask && job.state === "finished" && h("p.quiet", {}, FINISHED));
+    showButtons(ofTask ?? {});
+    const successor = job.dead_again;
+    if (successor) show(status, redrivenStatus(jobUrl(info, successor), successor, ofTask));
+    else show(status, jobStatus(job, ofTask), !ofTask && job.state === "finished" && h("p.quiet", {}, FINISHED));
     // Comparing with the page would undo "Show more" in a long result.
-    const parts = h("div", {}, ofTask?.parts);
+    const parts = h("div", {}, !successor && ofTask?.parts);
     if (parts.textContent !== shownResult) result.replaceChildren(parts);
     shownResult = parts.textContent;
   };
@@ -76,6 +86,14 @@ function jobStatus(job, ofTask) {
     ...(ofTask?.properties ?? []),
   ]);
 }
+
+const redrivenStatus = (href, successor, ofTask) =>
+  properties([
+    ofTask && ["Task", ofTask.task],
+    ["State", stateBadge({ state: "redriven" })],
+    ["Dead again as", h("a", { href }, `job ${positionText(successor)}`)],
+    ...(ofTask?.properties ?? []),
+  ]);
 
 function failureReason({ reason, last_failure: failure }) {
   if (!reason && !failure) return null;

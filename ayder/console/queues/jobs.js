@@ -5,7 +5,8 @@ import { get, isTransient, write } from "../shared/api.js";
 import { bytes, count, dateTime, duration, h, keyText, plural, show } from "../shared/dom.js";
 import { fragment, jobUrl, setParameters, withParameters } from "../shared/location.js";
 import { resultNotice } from "../shared/notifications.js";
-import { errorNotice, Table, viewButton } from "../shared/parts.js";
+import { fillPage, showPage } from "../shared/paging.js";
+import { errorNotice, onSubmitted, Table, viewButton } from "../shared/parts.js";
 import { refreshNow } from "../shared/polling.js";
 import { describeRefusals } from "../tasks/task_refusals.js";
 
@@ -20,6 +21,7 @@ const LEVELS = { succeeded: "good", leased: "good", retrying: "warn", dead: "bad
 // eslint-disable-next-line no-control-regex -- it looks for control characters
 const BINARY = /[\0-\x08\x0e-\x1f]|\ufffd./;
 const LEADING_TASK = /^\s*{\s*"task"\s*:\s*"(?:[^"\\]|\\.)*"/;
+const STILL_WAITING = "A workflow that sleeps or waits for an event goes on waiting.";
 const REFUSALS = {
   leased: "a worker is processing it",
   not_leased: "it is no longer leased",
@@ -143,7 +145,9 @@ export async function applyAction(verb, label, path, chosen, outcome, prompt = n
     failure = errorNotice(error, "The request for the remaining jobs failed");
   }
   const omitted = problems.length > PAGE ? [`And ${count(problems.length - PAGE)} more.`] : [];
-  const lines = [`${plural(changed, "job")} ${done}.`, ...problems.slice(0, PAGE), ...omitted].map((line) => h("p", {}, line));
+  const note = verb === "run-now" && chosen.some(taskField) ? ` ${STILL_WAITING}` : "";
+  const summary = `${plural(changed, "job")} ${done}.${note}`;
+  const lines = [summary, ...problems.slice(0, PAGE), ...omitted].map((line) => h("p", {}, line));
   show(outcome, resultNotice(lines, { isPartial: problems.length > 0 || failure !== null }), failure);
   return true;
 }
@@ -165,7 +169,7 @@ class JobList {
 
   /** `queue` is `{topic, group, path, signal}`: the queue's names and API path, and the view's signal. */
   constructor(queue, { state, columns, verbs, empty }) {
-    Object.assign(this, { queue, state, empty, task: fragment().query.get("task") });
+    Object.assign(this, { queue, state, task: fragment().query.get("task") });
     [this.problem, this.pages, this.outcome] = [h("div"), h("span.buttons"), h("div.outcome", { "aria-live": "polite" })];
     this.table = new Table(
       [
@@ -185,47 +189,36 @@ class JobList {
 
   /** Fetch and show the current page. A rejected request is shown in place of the list, so the rest of the view still works. */
   async load() {
-    const cursor = fragment().query.get("cursor");
-    let page = { jobs: [], next_cursor: null };
+    const start = fragment().query.get("cursor");
+    let page = { items: [], start, next: null };
     let problem = null;
     try {
-      page = await this.#fetchPage(cursor);
+      page = await fillPage((cursor, found) => this.#read(cursor, found), start, PAGE, MAX_REQUESTS);
     } catch (error) {
       if (!error.status || isTransient(error)) throw error;
       problem = errorNotice(error);
     }
-    const keys = new Set(page.jobs.map(jobKey));
+    if (page.start !== start && !this.queue.signal.aborted) setParameters({ cursor: page.start });
+    const keys = new Set(page.items.map(jobKey));
     for (const key of this.#choices.keys()) if (!keys.has(key)) this.#choices.delete(key);
     show(this.problem, problem);
-    this.table.update(page.jobs);
-    show(this.table.empty, this.#emptyText(page));
+    const noneOfTask = this.task && `None found for the task ${keyText(this.task)}. Jobs that have succeeded are not listed.`;
+    showPage(this.table, page, noneOfTask || this.table.none);
     this.table.element.hidden = problem !== null;
-    this.tools.hidden = !page.jobs.length && !cursor && !page.next_cursor;
+    this.tools.hidden = !page.items.length && !page.start && !page.next;
     // The old buttons stay while their labels are the same, so they must look up the cursor when they are clicked.
-    this.nextCursor = page.next_cursor;
-    const first = cursor && viewButton("First page", () => this.#turnTo(null));
-    show(this.pages, first, page.next_cursor && viewButton("Next page", () => this.#turnTo(this.nextCursor)));
+    this.nextCursor = page.next;
+    const first = page.start && viewButton("First page", () => this.#turnTo(null));
+    show(this.pages, first, page.next && viewButton("Next page", () => this.#turnTo(this.nextCursor)));
     this.#selectionChanged();
   }
 
-  #emptyText({ next_cursor: hasMore }) {
-    if (hasMore) return "None found so far. The next page continues the search.";
-    return this.task ? `None found for the task ${keyText(this.task)}. Jobs that have succeeded are not listed.` : this.empty;
-  }
-
   /** The node examines a limited number of records per request, and cannot filter by task, so a page may take several. */
-  async #fetchPage(start) {
+  async #read(cursor, found) {
     const { path, signal } = this.queue;
-    const jobs = [];
-    let cursor = start;
-    for (let requests = 0; requests < MAX_REQUESTS; requests += 1) {
-      const limit = this.task ? FILTERED_PAGE : PAGE - jobs.length;
-      const page = await get([...path, "jobs"], { query: { state: this.state, limit, cursor }, signal });
-      jobs.push(...page.jobs.filter((job) => !this.task || taskField(job) === this.task));
-      cursor = page.next_cursor;
-      if (cursor === null || jobs.length >= PAGE) break;
-    }
-    return { jobs, next_cursor: cursor };
+    const limit = this.task ? FILTERED_PAGE : PAGE - found;
+    const page = await get([...path, "jobs"], { query: { state: this.state, limit, cursor }, signal });
+    return { items: page.jobs.filter((job) => !this.task || taskField(job) === this.task), next: page.next_cursor };
   }
 
   /** Return a job's check box and link. They are created once, so that the selection survives a refresh. */
@@ -274,7 +267,7 @@ class JobList {
 export function taskFilter() {
   const value = fragment().query.get("task");
   const input = h("input", { type: "search", placeholder: "Full name of a task", spellcheck: "false", value });
-  input.addEventListener("change", () => {
+  onSubmitted(input, () => {
     location.hash = withParameters({ task: input.value.trim(), cursor: null });
   });
   return h("label.filter", {}, h("span.visually-hidden", {}, "Filter by task"), input);
@@ -288,7 +281,7 @@ export function stateTabs(state) {
 }
 
 /** Create the list of the jobs in one of `STATES`, or in all of them if `state` is empty. */
-export const unfinishedJobs = (queue, state) =>
+export const unfinishedJobs = (queue, state, deadLetterTopic) =>
   new JobList(queue, {
     state,
     columns: [
@@ -297,7 +290,7 @@ export const unfinishedJobs = (queue, state) =>
       ...(state === "" || state === "leased" ? HOLDER_COLUMNS : []),
       { title: "Time left", kind: "number", of: (job) => duration(job.ends_in_ms || null), by: (job) => job.ends_in_ms ?? 0 },
     ],
-    verbs: ["run-now", "cancel", "dead-letter"],
+    verbs: ["run-now", "cancel", ...(deadLetterTopic ? ["dead-letter"] : [])],
     empty: `No ${state || "unfinished"} jobs.`,
   });
 

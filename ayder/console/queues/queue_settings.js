@@ -2,8 +2,10 @@
 
 import { askToConfirm, sheet } from "../shared/actions.js";
 import { get, write } from "../shared/api.js";
+import { plural } from "../shared/dom.js";
 import { EditForm } from "../shared/edit_form.js";
 import { ChoiceField, fieldRow, NumberField, SecondsListField, TextField, withoutNulls } from "../shared/fields.js";
+import { writeOrForce } from "../shared/forcing.js";
 import { warn } from "../shared/notifications.js";
 
 const ORDERS = [
@@ -30,15 +32,15 @@ export function queueSettings(queue) {
   return { elements: forms.map(({ element }) => element), refresh };
 }
 
-/** `valuesOf` picks the form's values from the queue's description. */
+/** `valuesOf` picks the form's values from the queue's description. `save` returns false if the user has declined. */
 function queueForm({ path, signal }, title, { fields, valuesOf, confirm, save }) {
   const editor = new EditForm(fieldRow(Object.values(fields)), `Save ${title.toLowerCase()}`, {
     fields,
     read: async () => valuesOf(await get(path, { query: { limit: 1 }, signal })),
     confirm,
     save: async (changes, current) => {
-      await save(changes, current);
-      return `${title} saved.`;
+      const isDeclined = (await save(changes, current)) === false;
+      return isDeclined ? null : `${title} saved.`;
     },
   });
   return { editor, valuesOf, element: sheet(title, editor.element) };
@@ -55,20 +57,31 @@ function settingsForm(queue) {
   };
   const save = async (changes, current) => {
     const { dead_letter: letters } = { ...current, ...changes };
+    const agrees = (refusal) => confirmHiding(refusal.dead_letters, current.dead_letter);
     if (changes.max_attempts && !letters) throw fields.max_attempts.refuse("this needs a dead-letter topic");
     if (isForConsumers(current) && !changes.max_attempts) {
       const unused = ["order", "backoff_ms"].find((name) => name in changes);
       if (unused) throw fields[unused].refuse("the group's consumers decide this themselves");
       if (!letters) throw fields.dead_letter.refuse("to stop using one, delete this queue, which keeps the group's offsets");
-      await write("PUT", ["broker", "groups", group, "topics", topic], { body: { dead_letter: letters } });
-      return;
+      return writeOrForce("PUT", ["broker", "groups", group, "topics", topic], { dead_letter: letters }, agrees);
     }
-    await write("PATCH", path, { body: changes.dead_letter === null ? { ...changes, max_attempts: null } : changes });
+    const body = changes.dead_letter === null ? { ...changes, max_attempts: null } : changes;
+    if (!(await writeOrForce("PATCH", path, body, agrees))) return false;
     if (hasTasks && Object.keys(changes).some((name) => name in TASK_HINTS)) {
       warn("each task decides its own attempts and retry delays");
     }
+    return true;
   };
   return queueForm(queue, "Settings", { fields, valuesOf: (info) => info, save });
+}
+
+/** `pending` is the node's count of the dead letters, or null if it has not counted them yet. */
+function confirmHiding(pending, topic) {
+  const letters = pending === null ? "any dead letters" : plural(pending, "dead letter");
+  const consequence =
+    `The records stay in ${topic}, but this queue will no longer list or redrive them, and their jobs will read as finished. ` +
+    "To avoid that, redrive or discard them first.";
+  return askToConfirm(`Give up ${letters}?`, consequence, "Change anyway");
 }
 
 const defaultBurst = ({ rate, period_ms: period }) => Math.max(1, Math.floor((rate * 100) / period));

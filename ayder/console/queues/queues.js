@@ -4,17 +4,19 @@ import { groupProblems, memberList } from "../groups/groups.js";
 import { action, askToConfirm } from "../shared/actions.js";
 import { get, nullIfMissing, write } from "../shared/api.js";
 import { Chart } from "../shared/chart.js";
-import { deleteProgress } from "../shared/deletion.js";
+import { deleteProgress } from "../shared/forcing.js";
 import { count, duration, h, lagText, plural, short, show } from "../shared/dom.js";
-import { groupUrl, queueBreadcrumbs, queueUrl, topicLink } from "../shared/location.js";
+import { groupUrl, queueUrl, topicLink } from "../shared/location.js";
 import { notify } from "../shared/notifications.js";
-import { filterField, pageLinks, problemCount, properties, Table } from "../shared/parts.js";
+import { NamedList } from "../shared/paging.js";
+import { problemCount, properties, Table } from "../shared/parts.js";
 import { poll } from "../shared/polling.js";
 import { attemptsText, queueTitle, recognise, taskQueue } from "../tasks/task_store.js";
 import { deadLetters } from "./dead_letters.js";
 import { jobView } from "./job.js";
 import { runningTime, STATES, stateTabs, taskFilter, unfinishedJobs } from "./jobs.js";
 import { backlogSection, unfinishedCount } from "./queue_backlog.js";
+import { deadBadge, holdTime, limitedBadge, pausedBadge, queueBreadcrumbs, stateCount } from "./queue_parts.js";
 import { isForConsumers, queueSettings } from "./queue_settings.js";
 
 const PAGE = 200;
@@ -23,15 +25,6 @@ const SHOWN_WORKERS = 50;
 const HISTORY_MS = 30 * 60_000;
 
 export const queuesView = (route) => (({ 2: queueView, 4: jobView })[route.path.length] ?? listView)(route);
-
-export const pausedBadge = ({ paused }) => (paused ? [" ", h("span.badge.warn", {}, "paused")] : []);
-
-export function limitedBadge({ limited, held_ms: heldMs }) {
-  if (heldMs) return [" ", h("span.badge", { title: `For another ${holdTime(heldMs)}` }, "held")];
-  return limited ? [" ", h("span.badge", { title: `At its ${limited} limit` }, "limited")] : [];
-}
-
-const holdTime = (heldMs) => duration(Math.ceil(heldMs / 1000) * 1000);
 
 // Retaining is what keep_unfinished is for, so it is shown as a note and not as a problem.
 const isRetaining = ({ problems = [] }) => problems.some(({ kind }) => kind === "retaining");
@@ -42,7 +35,7 @@ const retainingNote = (subject) =>
 /** A queue measures the wait for a worker, and a group's consumers are none. */
 const timeLag = (item) => (isForConsumers(item) ? (item.oldest_ms ?? 0) / 1000 : item.lag_seconds);
 
-function listView({ page, query, signal }) {
+function listView({ page, signal }) {
   const stateColumn = ([state, title]) => ({
     title,
     kind: "number",
@@ -63,18 +56,14 @@ function listView({ page, query, signal }) {
     ],
     { key: queueUrl, empty: "No queues found. A queue is created when a worker first receives from a topic." },
   );
-  let listed = [];
-  const update = () => table.update(listed.filter(({ group, topic }) => filter.matches(`${group} ${topic}`)));
-  const filter = filterField("Filter queues", update);
-  const [problems, more, note] = [h("div"), h("p.buttons"), h("div")];
-  const title = h("div.title", {}, h("h1", {}, "Queues"), h("div.tools", {}, filter.element));
-  page.append(title, problems, table.element, more, note);
+  const textOf = ({ group, topic }) => `${group} ${topic}`;
+  const list = new NamedList(table, ["broker", "queues"], { size: PAGE, query: { states: 1 }, textOf, signal });
+  const [problems, note] = [h("div"), h("div")];
+  const title = h("div.title", {}, h("h1", {}, "Queues"), h("div.tools", {}, list.filter.element));
+  page.append(title, problems, table.element, list.pages, note);
   poll(3000, signal, async () => {
-    const response = await get(["broker", "queues"], { query: { limit: PAGE, after: query.get("after"), states: 1 }, signal });
     const recogniseAll = (queues) => Promise.all(queues.map((item) => recognise(item, signal)));
-    listed = await recogniseAll(response.queues);
-    update();
-    show(more, pageLinks(response.next_after));
+    const listed = await list.load(recogniseAll);
     const { queues } = await get(["broker", "queues"], { query: { problems: 1, limit: PAGE }, signal });
     const fullName = (item) => (taskQueue(item) ? item.topic : `${item.group} on ${item.topic}`);
     const link = (item) => [h("a", { href: queueUrl(item) }, fullName(item)), " is "];
@@ -88,15 +77,6 @@ const problemNotices = ({ problems = [] }, subject = ["This queue is "]) =>
   problems
     .filter(({ kind }) => kind !== "retaining")
     .map(({ kind, message }) => h("div.notice", {}, ...subject, `${kind}: ${message}.`));
-
-/** Show the number of jobs in a state. In a long backlog, some jobs that count as waiting may be delayed. */
-export function stateCount({ states = {} }, state) {
-  const bound = states.unchecked > 0 && { waiting: "≤", delayed: "≥" }[state];
-  if (!bound) return count(states[state]);
-  return h("span", { title: `${plural(states.unchecked, "job")} not checked for a delay` }, `${bound} ${count(states[state])}`);
-}
-
-export const deadBadge = ({ dead_letters: letters }) => (letters === null ? "counting …" : problemCount(letters));
 
 async function queueView({ page, path: [topic, group], query, signal }) {
   const state = [...Object.keys(STATES), "dead"].find((name) => name === query.get("state")) ?? "";
@@ -134,7 +114,7 @@ async function queueView({ page, path: [topic, group], query, signal }) {
     chart.update((info.history ?? []).map((item) => ({ ...item, time: item.start_ms + item.duration_ms })), HISTORY_MS);
     if (!jobs || letters !== info.dead_letter) {
       letters = info.dead_letter;
-      jobs = state === "dead" ? deadLetters(queue, letters) : unfinishedJobs(queue, state);
+      jobs = state === "dead" ? deadLetters(queue, letters) : unfinishedJobs(queue, state, letters);
       const heading = h("h2", {}, "Jobs");
       tab.replaceChildren(queue.hasTasks ? h("div.title", {}, heading, taskFilter()) : heading, stateTabs(state), jobs.element);
     }
@@ -210,13 +190,14 @@ function deleteSection({ path, title, latest }) {
   return h("section.danger", {}, h("h2", {}, "Delete"), about, button, outcome);
 }
 
-function purgeSection({ path, title, latest }) {
+function purgeSection({ path, title, signal }) {
   const outcome = h("div.outcome");
   const purge = action(
     "Purge queue",
     async () => {
-      const jobs = plural(unfinishedCount(latest()), "job");
-      const lost = `This queue will skip ${jobs}, even if leased. The records are kept.`;
+      const info = await get(path, { query: { limit: 1 }, signal });
+      const jobs = `${info.filter ? "up to " : ""}${plural(unfinishedCount(info), "job")}`;
+      const lost = `This queue will skip ${jobs}, even if leased, and any that arrive before you confirm. The records are kept.`;
       if (!(await askToConfirm(`Purge ${title}?`, lost, "Purge", { name: title }))) return;
       notify(`${plural((await write("POST", [...path, "purge"])).purged, "record")} purged.`);
     },

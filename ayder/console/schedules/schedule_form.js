@@ -8,7 +8,7 @@ import {
   dropdown, Field, field, fieldRow, NumberField, TextAreaField, TextField, wholeUnits, withoutNulls,
 } from "../shared/fields.js";
 import { decodedValue, decodeMessages, valueField } from "../topics/schema_values.js";
-import { ruleText, timeText } from "./schedules.js";
+import { ruleText, timeText } from "./timing.js";
 
 const UNITS = [
   [1000, "seconds"],
@@ -32,7 +32,18 @@ const REPLACED = {
 };
 const DEFINITION = [...Object.values(REPLACED).flat(), "headers", "catch_up_ms"];
 
+/** Create the sheet "New schedule", whose form is empty again after each save. */
 export function scheduleSheet(signal) {
+  const element = sheet("New schedule");
+  const renew = () => {
+    element.open = false;
+    element.replaceChildren(element.firstChild, scheduleForm(renew, signal));
+  };
+  renew();
+  return element;
+}
+
+function scheduleForm(onSaved, signal) {
   const name = new TextField("Name", { required: true, hint: "An existing name loads that schedule" });
   const fields = {
     topic: new TextField("Topic", { required: true }),
@@ -60,15 +71,14 @@ export function scheduleSheet(signal) {
     const moved = "topic" in changes && current?.hasText && { value: current.value };
     const body = await definitionWith({ ...moved, ...changes }, current?.stored ?? {});
     const done = await write("PUT", ["schedules", name.value], { body });
-    element.open = false;
+    onSaved();
     return `${done.schedule} was saved. It ${done.paused ? "is paused" : `next fires at ${timeText(done.next_at_ms)}`}.`;
   };
   const parts = [fieldRow(name, fields.topic, fields.key, fields.priority), fields.timing.element, fields.value.element];
   const editor = new EditForm(parts, "Create schedule", { fields, read, confirm, save });
-  const element = sheet("New schedule", editor.element);
   // Saving reads the schedule again, and reports any error.
   name.control.addEventListener("change", () => name.value && read().catch(() => {}));
-  return element;
+  return editor.element;
 }
 
 /** Return the form's values of a schedule, with its description as `stored`, or null if there is none. */

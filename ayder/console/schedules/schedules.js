@@ -2,21 +2,22 @@
 
 import { action, askToConfirm } from "../shared/actions.js";
 import { get, write } from "../shared/api.js";
-import { ago, count, dateTime, dateTimeIn, dottedName, duration, h, keyText, plural, show } from "../shared/dom.js";
+import { ago, count, dateTime, dateTimeIn, dottedName, h, keyText, show } from "../shared/dom.js";
 import { applicationUrl, topicLink } from "../shared/location.js";
 import { notify } from "../shared/notifications.js";
-import { filterField, pageLinks, Table } from "../shared/parts.js";
+import { NamedList } from "../shared/paging.js";
+import { Table } from "../shared/parts.js";
 import { poll } from "../shared/polling.js";
 import { readLastRuns } from "../tasks/task_statistics.js";
 import { periodicTask } from "../tasks/task_store.js";
 import { scheduleSheet } from "./schedule_form.js";
+import { ruleText, timeText } from "./timing.js";
 
 const PAGE = 200;
 const PREVIEW = 200;
 
-export const timeText = (time) => (time ? dateTime(time) : "–");
-export const ruleText = (item) => (item.cron ? `${item.cron} (${item.time_zone})` : `every ${duration(item.every_ms)}`);
 const valueText = ({ value }) => (value === undefined ? h("em", {}, "binary") : h("span.preview", {}, value.slice(0, PREVIEW)));
+const recordText = (item) => [item.key ? [h("strong", {}, keyText(item.key)), " "] : null, valueText(item)];
 const lines = (first, second) => [first, h("br"), h("small", {}, second)];
 const topicText = ({ topic, priority }) => [topicLink(topic), priority !== undefined && `, priority ${priority}`];
 const nextText = (item) => (item.paused ? "paused" : timeText(item.next_at_ms));
@@ -49,12 +50,12 @@ function lastRun(item, statistics) {
   return h("small.last-run", {}, badge, run.exception && ` with ${keyText(run.exception)},`, " ", ago(run.at_ms));
 }
 
-export function schedulesView({ page, query, signal }) {
-  const [problems, more, outcome] = [h("div"), h("p.buttons"), h("div.outcome")];
+export function schedulesView({ page, signal }) {
+  const [problems, outcome] = [h("div"), h("div.outcome")];
   const table = new Table(
     [
       { title: "Schedule", kind: "wide", of: (item) => nameCell(item, statistics), by: (item) => item.schedule },
-      { title: "Topic and value", kind: "content narrow", of: (item) => lines(topicText(item), valueText(item)) },
+      { title: "Topic and value", kind: "content narrow", of: (item) => lines(topicText(item), recordText(item)) },
       { title: "When", kind: "long", of: (item) => (item.cron ? lines(item.cron, item.time_zone) : ruleText(item)) },
       { title: "Next and last", kind: "long", of: occurrences, by: (item) => item.next_at_ms ?? Infinity },
       { title: "Fired", kind: "number", of: (item) => count(item.occurrences), by: (item) => item.occurrences },
@@ -63,18 +64,16 @@ export function schedulesView({ page, query, signal }) {
     ],
     { key: (item) => item.schedule, empty: "No schedules found. A schedule produces a record at set times." },
   );
-  let schedules = [];
   let statistics = new Map();
-  const update = () => table.update(schedules.filter(({ schedule, topic }) => filter.matches(`${schedule} ${topic}`)));
-  const filter = filterField("Filter schedules", update);
+  const textOf = ({ schedule, topic }) => `${schedule} ${topic}`;
+  const list = new NamedList(table, ["schedules"], { size: PAGE, textOf, signal });
   const load = async () => {
-    const listed = await get(["schedules"], { query: { limit: PAGE, after: query.get("after") }, signal });
-    statistics = await statisticsByApplication(listed.schedules, signal);
-    schedules = listed.schedules;
-    update();
+    const schedules = await list.load(async (items) => {
+      statistics = new Map([...statistics, ...(await statisticsByApplication(items, signal))]);
+      return items;
+    });
     const notice = (item) => h("div.notice", {}, h("strong", {}, `${item.schedule} cannot fire: `), item.problem);
     show(problems, schedules.filter((item) => item.problem).map(notice));
-    show(more, pageLinks(listed.next_after));
   };
   const buttons = ({ schedule, paused }) => {
     const button = (label, act, kind = "small") => action(label, () => act(schedule), { kind, where: outcome });
@@ -91,13 +90,13 @@ export function schedulesView({ page, query, signal }) {
   };
   const remove = async (name) => {
     const item = await get(["schedules", name], { signal });
-    const kept = `The ${plural(item.occurrences, "record")} that it has produced will be kept.`;
+    const kept = "The records that it has produced will be kept.";
     const consequence = `The schedule (${ruleText(item)}) will stop producing to ${item.topic}. ${kept}`;
     if (!(await askToConfirm(`Delete ${name}?`, consequence, "Delete schedule"))) return;
     await write("DELETE", ["schedules", name]);
     notify(`${name} was deleted.`);
   };
-  const title = h("div.title", {}, h("h1", {}, "Schedules"), h("div.tools", {}, filter.element), scheduleSheet(signal));
-  page.append(title, outcome, problems, table.element, more);
+  const title = h("div.title", {}, h("h1", {}, "Schedules"), h("div.tools", {}, list.filter.element), scheduleSheet(signal));
+  page.append(title, outcome, problems, table.element, list.pages);
   poll(2000, signal, load);
 }

@@ -5,7 +5,8 @@ import { get, post, write } from "../shared/api.js";
 import { count, h, plural, show } from "../shared/dom.js";
 import { ChoiceField, fieldRow, filledValues, TextAreaField, TextField } from "../shared/fields.js";
 import { notify, resultNotice } from "../shared/notifications.js";
-import { filterField, pageLinks, properties, Table } from "../shared/parts.js";
+import { NamedList } from "../shared/paging.js";
+import { properties, Table } from "../shared/parts.js";
 import { poll } from "../shared/polling.js";
 import { indented, valueView } from "../shared/values.js";
 
@@ -17,7 +18,7 @@ export const schemasView = (route) => (route.path.length ? schemaView(route) : l
 
 const schemaUrl = (name, version) => `#/schemas/${encodeURIComponent(name)}${version ? `/${version}` : ""}`;
 
-function listView({ page, query, signal }) {
+function listView({ page, signal }) {
   const table = new Table(
     [
       { title: "Schema", kind: "wide", of: ({ name }) => h("a", { href: schemaUrl(name) }, name), by: ({ name }) => name },
@@ -28,19 +29,11 @@ function listView({ page, query, signal }) {
     ],
     { key: (item) => item.name, empty: "No schemas found. Register one to validate a topic's values." },
   );
-  const more = h("p.buttons");
-  const after = query.get("after");
-  let schemas = [];
-  const update = () => table.update(schemas.filter(({ name }) => filter.matches(name)));
-  const filter = filterField("Filter schemas", update);
+  const list = new NamedList(table, ["schemas"], { size: PAGE, textOf: ({ name }) => name, signal });
   const newSchema = sheet("New schema", registration(new TextField("Name", { required: true })));
-  page.append(h("div.title", {}, h("h1", {}, "Schemas"), h("div.tools", {}, filter.element), newSchema), table.element, more);
-  poll(5000, signal, async () => {
-    const listed = await get(["schemas"], { query: { limit: PAGE, after }, signal });
-    schemas = listed.schemas;
-    update();
-    show(more, pageLinks(listed.next_after));
-  });
+  const title = h("div.title", {}, h("h1", {}, "Schemas"), h("div.tools", {}, list.filter.element), newSchema);
+  page.append(title, table.element, list.pages);
+  poll(5000, signal, () => list.load());
 }
 
 /** Create the form that registers a schema version or checks its compatibility. It starts from the version `base`, if given. */
@@ -65,7 +58,8 @@ function registration(name, base = {}) {
   const body = () => ({ ...filledValues(fields), ...(message.element.hidden && { message: undefined }) });
   const element = form([fieldRow(name, type, message, compatibility), schema.element], "Register", async () => {
     const done = await write("PUT", path(), { body: body() });
-    notify(done.created ? `Registered ${done.name} version ${done.version}.` : `Already registered as version ${done.version}.`);
+    const state = done.created ? `Registered ${done.name} version` : "This schema is already version";
+    notify(`${state} ${done.version}.${compatibility.value ? ` Its compatibility is now ${compatibility.value}.` : ""}`);
     location.hash = schemaUrl(done.name, done.version);
   });
   const outcome = element.querySelector(".outcome");
@@ -86,7 +80,7 @@ function registration(name, base = {}) {
 
 function schemaView({ page, path: [name, version], signal }) {
   const [about, tabs, text, another] = [h("div"), h("div.tabs"), h("div"), sheet("New version")];
-  let [versions, shown] = [[], null];
+  let shown = null;
   page.append(
     h("p.breadcrumbs", {}, h("a", { href: "#/schemas" }, "Schemas"), " /"),
     h("div.title", {}, h("h1", {}, name), another),
@@ -96,13 +90,13 @@ function schemaView({ page, path: [name, version], signal }) {
   );
   poll(5000, signal, async () => {
     const listed = await get(["schemas", name, "versions"], { signal });
-    versions = listed.versions;
+    const { versions } = listed;
     const wanted = version ?? String(versions.at(-1).version);
     if (shown?.id !== versions.find((item) => String(item.version) === wanted)?.id || shown === null) {
       const isFirst = shown === null;
       shown = await get(["schemas", name, "versions", wanted], { signal });
       show(text, valueView(shown.schema));
-      if (isFirst) page.append(deleteSection(name, () => versions));
+      if (isFirst) page.append(deleteSection(name, signal));
       if (isFirst || !another.open) another.replaceChildren(another.firstChild, registration(null, shown));
     }
     const tab = ({ version: number }) =>
@@ -120,10 +114,11 @@ function schemaView({ page, path: [name, version], signal }) {
   });
 }
 
-function deleteSection(name, latestVersions) {
+function deleteSection(name, signal) {
   const outcome = h("div.outcome");
   const remove = async () => {
-    const lost = `${plural(latestVersions().length, "version")} will be deleted. Decoding old values will need your own copy.`;
+    const { versions } = await get(["schemas", name, "versions"], { signal });
+    const lost = `${plural(versions.length, "version")} will be deleted. Decoding old values will need your own copy.`;
     if (!(await askToConfirm(`Delete ${name}?`, lost, "Delete schema", { name }))) return;
     await write("DELETE", ["schemas", name]);
     notify(`${name} was deleted.`);

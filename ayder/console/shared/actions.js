@@ -61,6 +61,7 @@ async function attempt(button, run, where) {
   refreshNow();
   await isDeliberate;
   release();
+  if (document.activeElement === document.body) button.focus({ preventScroll: true }); // a disabled button loses the focus
 }
 
 /** Resolve once pressing the button again cannot be an accident: after a moment, or when its form has been edited. */

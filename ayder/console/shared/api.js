@@ -110,12 +110,18 @@ function errorOf(response, { isWrite = false, optional = false } = {}) {
   return new ApiError(response.status, isWrite ? payload : { ...payload, outcome: "not_applied" });
 }
 
-const bodyText = (body) => (body === undefined || typeof body === "string" ? body : JSON.stringify(body));
+const isEncoded = (body) => body === undefined || typeof body === "string" || body instanceof Uint8Array;
+const bodyText = (body) => (isEncoded(body) ? body : JSON.stringify(body));
+
+function interruption({ isWrite = false } = {}) {
+  const message = "the response was incomplete, because the transfer was interrupted; try again";
+  return new ApiError(0, { message, error: "unreachable", outcome: isWrite ? "unknown" : "not_applied" });
+}
 
 /**
  * Send a request and return the parsed JSON response. `path` is an array of segments: `["broker", "topics", name]`.
  *
- * Options are `query`, `body` (a string is sent as is, anything else as JSON), `headers`, `signal`, `timeout` and `exact` (see
+ * Options are `query`, `body` (JSON, unless it is a string or bytes), `headers`, `signal`, `timeout` and `exact` (see
  * `parseExact`). A 401 signs out, unless `optional` is set. Warnings go to `onWarning`, unless the caller `showsWarnings`. Throws
  * `ApiError`, or the error from `fetch` if the request is aborted.
  */
@@ -123,6 +129,8 @@ async function call(method, path, options) {
   const query = { ...options.query, forward: 1 };
   const response = await send(method, path, { ...options, query, body: bodyText(options.body) });
   const payload = parseBody(response, options.exact);
+  const isCut = response.ok && payload === null && response.headers.get("Content-Type")?.includes("json");
+  if (isCut) throw interruption(options);
   if (!response.ok || payload === null) throw errorOf(response, options);
   if (!options.showsWarnings) {
     const warnings = [payload.warning ?? response.headers.get("Ayder-Warning"), ...(payload.warnings ?? [])];
@@ -187,15 +195,14 @@ export const nullIfMissing = (error) => (error.status === 404 ? null : Promise.r
 /** Pass this to `catch` to turn a 403 into null. */
 export const nullIfForbidden = (error) => (error.status === 403 ? null : Promise.reject(error));
 
-/** Fetch an NDJSON response and return its parsed lines. Throws `ApiError`, also if the transfer breaks. */
-export async function getLines(path, options) {
-  const response = await send("GET", path, { ...options, timeout: SCAN_TIMEOUT_MS });
+/** Fetch an export and return its records. Throws `ApiError`, also if a proxy has cut it short at the end of a line. */
+export async function getExport(topic, query, signal) {
+  const options = { query: { ...query, end_marker: 1 }, signal, timeout: SCAN_TIMEOUT_MS };
+  const response = await send("GET", ["broker", "topics", topic, "export"], options);
   if (!response.ok) throw errorOf(response);
-  try {
-    return response.text.split("\n").filter(Boolean).map(parse);
-  } catch {
-    throw new ApiError(0, { message: "the transfer was interrupted; try again", error: "unreachable", outcome: "not_applied" });
-  }
+  const lines = response.text.split("\n").filter(Boolean);
+  if (lines.pop() !== response.headers.get("Ayder-End-Marker")) throw interruption();
+  return lines.map(parse);
 }
 
 const quoted = (text) => `'${text.replaceAll("'", "'\\''")}'`;
@@ -237,10 +244,10 @@ function readinessOf(response) {
   return { role: "unknown", warnings: [`the node's health is unknown, because /ready gets HTTP status ${response.status}`] };
 }
 
-/** Fetch the node's name, readiness and metrics text. */
+/** Fetch the node's name, its readiness with the cluster's health, and its metrics text. */
 export async function fetchStatus(signal) {
   // The priority lets the request overtake a view's, which would otherwise use up its time.
-  const response = await send("GET", ["ready"], { signal, timeout: READY_TIMEOUT_MS, priority: "high" });
+  const response = await send("GET", ["ready"], { query: { cluster: 1 }, signal, timeout: READY_TIMEOUT_MS, priority: "high" });
   const ready = readinessOf(response);
   isLeader = ready.role === "leader";
   return { node: response.headers.get("Ayder-Node") ?? location.host, ready, metrics: await fetchMetrics(signal) };

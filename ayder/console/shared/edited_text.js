@@ -8,7 +8,17 @@ export const withLineFeeds = (text) => text.replace(LINE_ENDING, "\n");
 
 const countLineFeeds = (text) => text.split("\n").length - 1;
 
+/** Return a short stand-in for a text: its length and its FNV-1a hash. */
+function fingerprint(text) {
+  let hash = 0x811c9dc5;
+  for (let at = 0; at < text.length; at += 1) hash = Math.imul(hash ^ text.charCodeAt(at), 0x01000193);
+  return `${text.length} ${hash}`;
+}
+
 export class EditedText {
+  /** The line endings that each earlier text had, by its fingerprint. */
+  #history = new Map();
+
   constructor(original) {
     this.text = withLineFeeds(original);
     this.endings = original.match(LINE_ENDING) ?? [];
@@ -18,6 +28,7 @@ export class EditedText {
   /** Apply one edit, which has led to the text `typed`. It ends at `caret`, which tells it from the same edit of a neighbour. */
   update(typed, caret = 0) {
     const before = this.text;
+    this.#history.set(fingerprint(before), this.endings);
     const shorter = Math.min(before.length, typed.length);
     let tail = 0;
     while (tail < Math.min(shorter, typed.length - caret) && before.at(-1 - tail) === typed.at(-1 - tail)) tail += 1;
@@ -33,6 +44,13 @@ export class EditedText {
       this.endings = [...this.endings.slice(0, first), ...inserted, ...this.endings.slice(first + removed)];
     }
     this.text = typed;
+  }
+
+  /** Undo or redo edits, which has led back to the text `typed`. */
+  revisit(typed) {
+    const endings = this.#history.get(fingerprint(typed));
+    this.update(typed);
+    this.endings = endings ?? this.endings;
   }
 
   toString() {

@@ -28,8 +28,6 @@ export const withoutNulls = (values) => Object.fromEntries(Object.entries(values
 
 /** A text field, and the base of the others, which override `format` and `parse`. */
 export class Field {
-  /** The stored value on which the user's edit is based, or undefined if none has been shown. */
-  stored = undefined;
   /** Whether the node stores the value in another form, so that it cannot be compared with what was entered. */
   isConverted = false;
   #shownText;
@@ -71,12 +69,11 @@ export class Field {
       this.text = text; // this moves the caret
       if (isAboutToType) this.control.select?.(); // or their typing would be appended
     }
-    this.markStored(value, this.text);
+    this.markStored(this.text);
   }
 
-  /** Note that `text` is no longer an edit, because it has been stored as `value`. */
-  markStored(value, text) {
-    this.stored = value;
+  /** Note that `text` is no longer an edit, because it has been stored. */
+  markStored(text) {
     this.#shownText = text;
   }
 
@@ -106,7 +103,10 @@ export class TextAreaField extends Field {
   constructor(label, { hint, ...attributes } = {}) {
     const area = h("textarea.code", { spellcheck: "false", ...attributes });
     super(label, area, field(label, area, hint));
-    area.addEventListener("input", () => this.#edited.update(area.value, area.selectionEnd));
+    area.addEventListener("input", ({ inputType }) => {
+      if (inputType?.startsWith("history")) this.#edited.revisit(area.value);
+      else this.#edited.update(area.value, area.selectionEnd);
+    });
   }
 
   format(value) {

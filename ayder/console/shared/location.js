@@ -1,6 +1,5 @@
 // The URL fragment, which holds the open view and its state, and links to other views.
 
-import { taskQueue } from "../tasks/task_store.js";
 import { h } from "./dom.js";
 
 /** Split the fragment. `#/topics/orders?from=earliest` has the path `#/topics/orders` and one parameter. */
@@ -30,10 +29,3 @@ export const groupUrl = (group) => `#/groups/${encodeURIComponent(group)}`;
 export const queueUrl = ({ topic, group }) => `#/queues/${encodeURIComponent(topic)}/${encodeURIComponent(group)}`;
 export const jobUrl = (queue, { partition, offset }) => `${queueUrl(queue)}/${partition}/${offset}`;
 export const applicationUrl = (application) => `#/tasks/${encodeURIComponent(application)}`;
-
-/** Create the links above a queue's heading: to its application if it has tasks, and otherwise to its topic. */
-export function queueBreadcrumbs(info) {
-  const application = taskQueue(info)?.application;
-  if (!application) return [h("a", { href: "#/queues" }, "Queues"), " / ", topicLink(info.topic), " /"];
-  return [h("a", { href: "#/tasks" }, "Tasks"), " / ", h("a", { href: applicationUrl(application) }, application), " /"];
-}

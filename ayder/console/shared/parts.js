@@ -2,7 +2,7 @@
 
 import { ApiError, asCurl, InputError } from "./api.js";
 import { count, h, show } from "./dom.js";
-import { fragment, setParameters, withParameters } from "./location.js";
+import { fragment, setParameters } from "./location.js";
 
 /**
  * A sortable table that is updated in place. On a narrow screen, each row becomes a card with labelled values.
@@ -12,7 +12,7 @@ import { fragment, setParameters, withParameters } from "./location.js";
  */
 export class Table {
   constructor(columns, { key, empty = "Nothing here yet." }) {
-    Object.assign(this, { columns, key, items: [], rows: new Map(), sorted: null, descending: false });
+    Object.assign(this, { columns, key, none: empty, items: [], rows: new Map(), sorted: null, descending: false });
     this.body = h("tbody", { role: "rowgroup" });
     this.empty = h("p.quiet", { hidden: true }, empty);
     this.heads = columns.map((column) =>
@@ -79,7 +79,7 @@ function compare(one, other) {
   return String(one).localeCompare(String(other), "en", { numeric: true });
 }
 
-/** Create a field that filters a list as the user types, and is kept in the URL. Return its `element` and `matches(text)`. */
+/** Create a field that filters a list as the user types, and is kept in the URL. Return `element`, `text` and `matches`. */
 export function filterField(label, changed) {
   const value = fragment().query.get("filter");
   const input = h("input", { type: "search", placeholder: "Press / to filter", spellcheck: "false", value });
@@ -89,15 +89,20 @@ export function filterField(label, changed) {
   });
   return {
     element: h("label.filter", {}, h("span.visually-hidden", {}, label), input),
+    text: () => input.value,
     matches: (text) => text.toLowerCase().includes(input.value.trim().toLowerCase()),
   };
 }
 
-/** Create the links to the first and the next page of a list. `nextAfter` is null on the last page. */
-export const pageLinks = (nextAfter) => [
-  fragment().query.has("after") && h("a.button", { href: withParameters({ after: null }) }, "First page"),
-  nextAfter && h("a.button", { href: withParameters({ after: nextAfter }) }, "Next page"),
-];
+/** Call `submit` on Enter, and when a search field is cleared. A `change` event would redraw the page under the next click. */
+export function onSubmitted(input, submit) {
+  input.addEventListener("keydown", (event) => {
+    if (event.key !== "Enter" || event.isComposing) return;
+    event.preventDefault();
+    submit();
+  });
+  input.addEventListener("input", () => input.type === "search" && !input.value && submit());
+}
 
 /** Create a list of labelled values from `[["Role", "leader"], …]`. Falsy entries are skipped. */
 export function properties(pairs) {

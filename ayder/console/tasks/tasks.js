@@ -1,8 +1,8 @@
 // Task view: for each application, its problems, a chart of the day, and its tasks, backlog, dead jobs, queues and workers.
 
 import { applyAction, firstLine, stateBadge, STATES } from "../queues/jobs.js";
-import { deadBadge, limitedBadge, pausedBadge, stateCount } from "../queues/queues.js";
-import { ruleText } from "../schedules/schedules.js";
+import { deadBadge, limitedBadge, pausedBadge, stateCount } from "../queues/queue_parts.js";
+import { ruleText } from "../schedules/timing.js";
 import { action } from "../shared/actions.js";
 import { ago, count, h, keyText, lagText, plural, show } from "../shared/dom.js";
 import { applicationUrl, jobUrl } from "../shared/location.js";

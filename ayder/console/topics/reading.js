@@ -2,7 +2,7 @@
 //
 // A `filter` holds the query parameters `key`, `key_prefix`, `header` and `since`, or is null to read all records.
 
-import { get, getLines } from "../shared/api.js";
+import { get, getExport } from "../shared/api.js";
 import { sum } from "../shared/dom.js";
 import { decodeMessages } from "./schema_values.js";
 
@@ -10,22 +10,21 @@ const PAGE = 50;
 const MAX_MATCHES = 2000;
 const MAX_LIVE_RECORDS = 2000;
 
-/** Fetch a page of records. If retention has deleted the requested offset, start at the log start instead. */
-async function fetchPage(topic, partition, query, signal) {
-  const request = (more) =>
-    get(["broker", "topics", topic, String(partition), "records"], { query: { ...query, ...more }, signal });
+/** Send `request(query)`. If retention has deleted the offset that it asks for, start at the log start, and note the gap. */
+async function fromRetained(source, request, query) {
   try {
-    return await request({});
+    return await request(query);
   } catch (error) {
     if (error.status !== 416) throw error;
-    return request({ offset: error.payload.log_start_offset });
+    source.hasGap = source.hasBegun;
+    return fromRetained(source, request, { ...query, from: null, offset: error.payload.log_start_offset });
   }
 }
 
-/** Return the offset of a partition's first record that was stored at or after `time`, or else its high watermark. */
-export async function offsetAtTime(topic, { partition }, time, signal) {
-  const page = await fetchPage(topic, partition, { from: `time:${new Date(time).toISOString()}`, limit: 1 }, signal);
-  return page.messages[0]?.offset ?? page.high_watermark;
+/** Fetch a page of the `partition` of the `topic` that `source` reads. */
+function fetchPage(source, firstQuery, signal) {
+  const path = ["broker", "topics", source.topic, String(source.partition), "records"];
+  return fromRetained(source, (query) => get(path, { query, signal }), firstQuery);
 }
 
 /** Reads one partition from older to newer records. `begin` is the first page's query: `offset` or `from`. */
@@ -38,7 +37,7 @@ class Forwards {
   }
 
   async fill(signal) {
-    const page = await fetchPage(this.topic, this.partition, { ...this.begin, limit: this.size }, signal);
+    const page = await fetchPage(this, { ...this.begin, limit: this.size }, signal);
     this.buffer = page.messages;
     this.begin = { offset: page.next_offset };
     this.ended = !page.truncated;
@@ -63,7 +62,7 @@ class Backwards {
   async fill(signal) {
     for (let wanted = this.size; ; wanted = Math.ceil(wanted / 4)) {
       const offset = Math.max(this.start, this.end - wanted);
-      const page = await fetchPage(this.topic, this.partition, { offset, limit: this.end - offset }, signal);
+      const page = await fetchPage(this, { offset, limit: this.end - offset }, signal);
       if (page.next_offset < this.end && wanted > 1 && page.count) continue;
       this.buffer = page.messages.filter((message) => message.offset < this.end).reverse();
       this.start = Math.max(this.start, page.log_start_offset);
@@ -75,14 +74,10 @@ class Backwards {
   static precedes = (a, b) => a.timestamp_ms > b.timestamp_ms;
 }
 
-/** Export the matching records of one partition. If retention has deleted `offset`, start at the log start instead. */
-async function exportMatches({ topic, partition, filter }, query, signal) {
-  try {
-    return await getLines(["broker", "topics", topic, "export"], { query: { partition, ...filter, raw: 1, ...query }, signal });
-  } catch (error) {
-    if (error.status !== 416) throw error;
-    return exportMatches({ topic, partition, filter }, { ...query, from: null, offset: error.payload.log_start_offset }, signal);
-  }
+/** Like `fetchPage`, but return only the records that match the source's `filter`. */
+function exportMatches(source, firstQuery, signal) {
+  const { topic, partition, filter } = source;
+  return fromRetained(source, (query) => getExport(topic, { partition, ...filter, raw: 1, ...query }, signal), firstQuery);
 }
 
 /** Like `Forwards`, but the node selects the records that match `filter`. */
@@ -139,11 +134,17 @@ export class MergedRecords {
     return this.sources.every((item) => item.ended && !item.buffer.length);
   }
 
+  /** Whether retention has deleted records that lay between those that have been read. */
+  get hasGap() {
+    return this.sources.some((item) => item instanceof Forwards && item.hasGap);
+  }
+
   /** Return the next record by timestamp, or null at the end. Records of one partition always stay in offset order. */
   async next(signal) {
     const empty = this.sources.filter((item) => !item.buffer.length && !item.ended);
     const fill = async (item) => {
       await item.fill(signal);
+      item.hasBegun = true;
       this.undecoded.push(...item.buffer);
     };
     if (empty.length) await Promise.all(empty.map(fill));
@@ -179,7 +180,7 @@ export class Tail {
     const read = async (item) => {
       // The node applies a filter, and skips the other records faster than they arrive.
       const offset = Math.max(nextIn(item), item.log_start_offset, this.filter ? 0 : item.high_watermark - limit);
-      const page = await fetchPage(info.topic, item.partition, { offset, limit, ...this.filter }, signal);
+      const page = await fetchPage({ topic: info.topic, partition: item.partition }, { offset, limit, ...this.filter }, signal);
       return { ...page, partition: item.partition, skipped: Math.max(offset, page.log_start_offset) - nextIn(item) };
     };
     const pages = await Promise.all(grown.map(read));

@@ -1,12 +1,14 @@
-// Records view of a topic: start position, search, live tail and download. The controls' state is kept in the URL.
+// Records view of a topic: start position, search, live tail and download.
+//
+// The URL holds the submitted state of the controls, and is all that reading depends on. Typing alone has no effect.
 
 import { action } from "../shared/actions.js";
-import { isTransient } from "../shared/api.js";
+import { ApiError, isTransient } from "../shared/api.js";
 import { bytes, clock, count, dateTime, h, keyText, plural, saveFile, show, TIME_LABEL } from "../shared/dom.js";
 import { dropdown, field } from "../shared/fields.js";
 import { topicUrl } from "../shared/location.js";
-import { notify, warn } from "../shared/notifications.js";
-import { errorNotice, properties } from "../shared/parts.js";
+import { notify } from "../shared/notifications.js";
+import { errorNotice, onSubmitted, properties, viewButton } from "../shared/parts.js";
 import { poll, untilLoaded } from "../shared/polling.js";
 import { fromBase64, indented, textOf, unescaped, valueView } from "../shared/values.js";
 import { MergedRecords, Tail } from "./reading.js";
@@ -20,13 +22,17 @@ const SEARCH_PAGE = 250;
 const PREVIEW = 300;
 const MAX_DOWNLOAD = 100_000;
 const DOWNLOAD_PAGE = 1000;
+const TOO_MANY = `over ${count(MAX_DOWNLOAD)} records match, so nothing was downloaded; narrow the search, or use ayder consume`;
+const OVERTAKEN = "retention has deleted records before they were read, so nothing was downloaded; try again";
+
+const refusal = (status, message) => new ApiError(status, { message, outcome: "not_applied" });
 
 /** Show the view. `topic` is a `WatchedTopic`, and `query` holds the URL fragment's parameters. */
 export function recordsView({ page, topic, query, signal }) {
   const view = new Records(topic, signal);
-  view.read(query);
   page.append(view.element);
-  view.begin();
+  view.read(query);
+  view.begin(query.get("partition"));
 }
 
 class Records {
@@ -71,10 +77,11 @@ class Records {
     this.list = h("div.records", { "aria-label": "Records" });
     this.state = h("p.quiet", { "aria-live": "polite" });
     this.outcome = h("div.outcome");
-    this.more = action("Load more", () => this.#read(this.run.signal), { where: this.outcome });
+    this.more = action("Load more", () => this.#loadMore(this.run.signal), { where: this.outcome });
     this.save = action("Download", () => this.#download(this.run.signal), { where: this.outcome });
     this.offsetField = field("Offset", this.offset);
     this.timeField = field(TIME_LABEL, this.time);
+    const submit = () => this.#submit();
     const controls = h(
       "form.fields.controls",
       {},
@@ -86,10 +93,12 @@ class Records {
       field("Key prefix", this.keyPrefix),
       field("Header", this.header),
       field("Contains", this.search),
+      viewButton("Search", submit),
       h("label.switch", {}, this.live, "Live"),
     );
     controls.addEventListener("submit", (event) => event.preventDefault());
-    controls.addEventListener("change", () => this.#changed());
+    for (const input of [this.offset, this.key, this.keyPrefix, this.header, this.search]) onSubmitted(input, submit);
+    for (const control of [this.partition, this.from, this.time, this.live]) control.addEventListener("change", submit);
     const heads = ["Partition : offset", "Time", "Key", "Value"].map((title) => h("span", {}, title));
     const titles = h("div.heads", { "aria-hidden": "true" }, heads);
     const buttons = h("div.buttons", {}, this.more, this.save);
@@ -141,21 +150,23 @@ class Records {
     return this.from.value === "time" || this.from.value === "stored";
   }
 
-  #changed() {
+  #submit() {
     if (this.live.checked) this.from.value = "latest";
     history.replaceState(null, "", this.#fragment());
-    this.begin();
+    this.begin(this.partition.value);
   }
 
-  /** Restart reading with the current controls. */
-  begin() {
+  /** Restart reading with the current controls. `partition` may be one that the list does not offer, or empty for all. */
+  begin(partition) {
+    const at = this.#startsAtTime ? this.time.value && new Date(this.time.value).toISOString() : this.offset.value;
+    this.choice = { partition, from: this.from.value, at, filter: this.#filter(), contains: folded(this.search.value) };
     this.run.abort();
     this.run = new AbortController();
     const { signal } = this.run;
     this.offsetField.hidden = this.from.value !== "offset";
     this.timeField.hidden = !this.#startsAtTime;
     this.#clear();
-    if (this.#startsAtTime && !this.time.value) show(this.state, "Enter a date and a time.");
+    if (this.#startsAtTime && !at) show(this.state, "Enter a date and a time.");
     else untilLoaded(signal, () => this.#start(signal), { canBeSlow: true });
   }
 
@@ -173,9 +184,9 @@ class Records {
       const info = await this.topic.read();
       signal.throwIfAborted();
       this.readAt = Date.now();
-      this.reader = this.#createReader(info, this.search.value ? SEARCH_PAGE : ROWS);
+      this.reader = this.#createReader(info, this.choice.contains ? SEARCH_PAGE : ROWS);
       await this.#read(signal);
-      if (this.live.checked) this.#follow(new Tail(info, (item) => this.#isSelected(item), this.#filter()), signal);
+      if (this.live.checked) this.#follow(new Tail(info, (item) => this.#isSelected(item), this.choice.filter), signal);
     } catch (error) {
       if (signal.aborted || isTransient(error)) throw error;
       show(this.state, errorNotice(error)); // beside the controls, whose values may be its cause
@@ -183,14 +194,20 @@ class Records {
   }
 
   #isSelected({ partition }) {
-    return !this.partition.value || String(partition) === this.partition.value;
+    return !this.choice.partition || String(partition) === this.choice.partition;
   }
 
   /** Create a reader at the selected start position. */
   #createReader(info, size) {
-    const at = this.#startsAtTime ? new Date(this.time.value).toISOString() : this.offset.value;
     const partitions = info.partitions.filter((item) => this.#isSelected(item));
-    return new MergedRecords(info, partitions, { from: this.from.value, at, filter: this.#filter(), size });
+    if (!partitions.length) throw refusal(404, `the topic ${info.topic} has no partition ${this.choice.partition}`);
+    return new MergedRecords(info, partitions, { ...this.choice, size });
+  }
+
+  async #loadMore(signal) {
+    const shown = this.list.childElementCount;
+    await this.#read(signal);
+    this.list.children[shown]?.firstChild.focus();
   }
 
   /** Append the next page of matching records, scanning at most `MAX_SCANNED` records. */
@@ -215,26 +232,33 @@ class Records {
 
   #summary() {
     const shown = this.list.childElementCount;
-    if (this.search.value) return `${plural(shown, "record")} found in ${count(this.scanned)} scanned.`;
+    const { contains, filter } = this.choice;
+    if (contains) return this.#searchSummary();
     if (shown) return `${plural(shown, "record")}.`;
-    if (this.key.value && !this.header.value) return "No records have this key.";
-    if (this.#filter()) return "No records match this filter.";
+    if (filter?.key && !filter.header) return "No records have this key.";
+    if (filter) return "No records match this filter.";
     return ["No records found. ", h("a", { href: topicUrl(this.topic.name, "produce") }, "Produce one"), "."];
   }
 
-  /** Download the matching records, from the selected start position, as an NDJSON file. */
+  #searchSummary() {
+    const rest = this.reader.ended ? "" : " The others have not been searched.";
+    return `${plural(this.list.childElementCount, "record")} found in ${count(this.scanned)} scanned.${rest}`;
+  }
+
+  /** Download all matching records, from the selected start position, as an NDJSON file. It is complete, or not saved. */
   async #download(signal) {
     try {
       const reader = this.#createReader(await this.topic.read(), DOWNLOAD_PAGE);
       const lines = [];
-      for (let scanned = 0; lines.length < MAX_DOWNLOAD; scanned += 1) {
+      for (let scanned = 0; ; scanned += 1) {
         const message = await reader.next(signal);
+        if (reader.hasGap) throw refusal(410, OVERTAKEN);
         if (message === null) break;
         if (this.#matches(message)) lines.push(`${JSON.stringify(message)}\n`);
+        if (lines.length > MAX_DOWNLOAD) throw refusal(413, TOO_MANY);
         if (scanned % 1000 === 0) this.save.textContent = `Downloading: ${count(lines.length)}`;
       }
       saveFile(`${this.topic.name}.ndjson`, lines, "application/x-ndjson");
-      if (!reader.ended) warn("that is the limit for one file, and the topic has more");
       notify(`${plural(lines.length, "record")} downloaded.`);
     } finally {
       this.save.textContent = "Download";
@@ -244,14 +268,16 @@ class Records {
   #follow(tail, signal) {
     let removed = 0;
     poll(1000, signal, async () => {
-      const arrived = (await tail.arrived(await this.topic.read(), signal)).filter((message) => this.#matches(message));
+      const read = await tail.arrived(await this.topic.read(), signal);
       signal.throwIfAborted();
+      this.scanned += read.length;
+      const arrived = read.filter((message) => this.#matches(message));
       removed += Math.max(0, this.list.childElementCount + arrived.length - MAX_LIVE_ROWS);
       this.list.prepend(...arrived.slice(-MAX_LIVE_ROWS).reverse().map((message) => row(message, "new")));
       while (this.list.childElementCount > MAX_LIVE_ROWS) this.list.lastChild.remove();
       show(
         this.state,
-        `Live: ${plural(this.list.childElementCount, "record")} shown.`,
+        `Live: ${this.choice.contains ? this.#searchSummary() : `${plural(this.list.childElementCount, "record")} shown.`}`,
         removed > 0 && ` ${plural(removed, "older record")} no longer shown.`,
         tail.behind > 0 && ` ${plural(tail.behind, "record")} not read yet.`,
         tail.skipped > 0 && [" ", h("span.badge.warn", {}, `${plural(tail.skipped, "record")} skipped without being read`)],
@@ -261,16 +287,17 @@ class Records {
   }
 
   #matches(message) {
-    if (!this.search.value) return true;
-    const wanted = folded(this.search.value);
+    const wanted = this.choice.contains;
+    if (!wanted) return true;
     const value = valueText(message) ?? lenient.decode(storedBytes(message));
     const texts = [keyOf(message) ?? "", value, ...Object.entries(message.headers ?? {}).flat()];
+    if (wanted.includes(" ")) texts.push(indented(value)); // as the record's details show it
     return texts.some((text) => folded(unescaped(text)).includes(wanted));
   }
 }
 
 const lenient = new TextDecoder();
-const folded = (text) => text.normalize().toLowerCase();
+const folded = (text) => text.normalize().toLowerCase().replace(/\s+/g, " ");
 
 /** Return a message's value as text, decoded by its schema if it has one, or null if it is binary. */
 function valueText(message) {

@@ -1,11 +1,11 @@
 // Retention fields, and the form that sets a topic's retention after saying how much it would delete.
 
 import { askToConfirm } from "../shared/actions.js";
-import { fetchTime, write } from "../shared/api.js";
-import { bytes, count, duration, h, plural, sum } from "../shared/dom.js";
+import { write } from "../shared/api.js";
+import { bytes, count, duration, h, plural } from "../shared/dom.js";
 import { EditForm } from "../shared/edit_form.js";
+import { fetchEffect, UNCOUNTED } from "../shared/effects.js";
 import { fieldRow, NumberField, SwitchField } from "../shared/fields.js";
-import { offsetAtTime } from "./reading.js";
 
 export const retentionText = ({ ttl_ms: age, max_bytes: size, keep_unfinished: keeps }) =>
   [age ? duration(age) + (keeps ? " once finished" : "") : "", size ? bytes(size) : ""].filter(Boolean).join(", ") || "forever";
@@ -66,11 +66,10 @@ export function retentionForm(topic) {
 }
 
 /** Ask before settings that can delete records sooner. */
-async function confirmLoss({ name, info, signal }, settings) {
+async function confirmLoss({ name, info }, settings) {
   const partitions = info.partitions.map((item) => ({ ...item, retention: { ...item.retention, ...settings } }));
   if (!partitions.some(({ retention }, at) => isStricter(retention, info.partitions[at].retention))) return true;
-  const spared = partitions[0].retention.keep_unfinished ? " The age limit spares any that a queue has not finished." : "";
-  const consequence = (await describeLoss(name, partitions, signal)) + spared;
+  const consequence = describeLoss(await fetchEffect(["broker", "retention"], { topic: name, ...settings }));
   const limits = topicRetentionText({ partitions });
   const question = limits === VARIES ? `Shorten the retention of ${name}?` : `Limit ${name} to ${limits}?`;
   return askToConfirm(question, consequence, "Set retention");
@@ -81,29 +80,9 @@ function isStricter(after, before) {
   return isLower("ttl_ms") || isLower("max_bytes") || (after.ttl_ms > 0 && before.keep_unfinished && !after.keep_unfinished);
 }
 
-const recordCount = (partition) => partition.high_watermark - partition.log_start_offset;
-
-/** Say how much each partition's `retention` would delete now. The estimate assumes that its records have the same size. */
-async function describeLoss(topic, partitions, signal) {
-  const filled = partitions.filter(recordCount);
-  const total = sum(filled, recordCount);
-  const now = await fetchTime(signal);
-  const lostShare = async (partition) => {
-    const { ttl_ms: age, max_bytes: size } = partition.retention;
-    const start = age ? await offsetAtTime(topic, partition, Math.max(0, now - age), signal) : partition.log_start_offset;
-    const byAge = (start - partition.log_start_offset) / recordCount(partition);
-    const bySize = size && partition.bytes > size ? 1 - size / partition.bytes : 0;
-    return Math.min(1, Math.max(byAge, bySize));
-  };
-  let shares;
-  try {
-    shares = await Promise.all(filled.map(lostShare));
-  } catch (error) {
-    if (error.status !== 403) throw error;
-    return `Up to ${plural(total, "record")} will be deleted permanently. This token cannot read them to check their age.`;
-  }
-  const records = sum(filled, (partition, at) => Math.ceil(shares[at] * recordCount(partition) - 1e-6));
-  if (!records) return "No record exceeds these limits now. Records will be deleted permanently as soon as they do.";
-  const lostBytes = sum(filled, (partition, at) => shares[at] * partition.bytes);
-  return `About ${count(records)} of ${plural(total, "record")} (${bytes(lostBytes)}) will be deleted at once, and permanently.`;
+function describeLoss(effect) {
+  if (!effect) return `The records that exceed these limits will be deleted at once, and permanently. ${UNCOUNTED}`;
+  if (!effect.deleted) return "No record exceeds these limits now. Records will be deleted permanently as soon as they do.";
+  const deleted = `${effect.is_upper_bound ? "Up to " : ""}${count(effect.deleted)} of ${plural(effect.retained, "record")}`;
+  return `${deleted} will be deleted at once, and permanently.`;
 }

@@ -1,13 +1,12 @@
 // Form that sets the schema, version and encoding used to validate a topic's values.
 
 import { askToConfirm } from "../shared/actions.js";
-import { get, nullIfForbidden, write } from "../shared/api.js";
+import { listAll, nullIfForbidden, write } from "../shared/api.js";
 import { h, show } from "../shared/dom.js";
 import { EditForm } from "../shared/edit_form.js";
 import { ChoiceField, fieldRow, NumberField, withoutNulls } from "../shared/fields.js";
 import { poll } from "../shared/polling.js";
 
-const MAX_SCHEMAS = 1000;
 const ENCODINGS = [
   ["", "default"],
   ["plain-json", "plain-json: Avro, with ordinary values"],
@@ -22,8 +21,14 @@ const FRAMINGS = [
 
 const valuesOf = ({ schema }) => ({ name: null, version: null, encoding: null, framing: "none", ...schema });
 
-/** Ask before a change that affects how the values of running producers are read. */
+/** Ask before a change that affects how stored values, or those of running producers, are read. */
 function confirmFormat(topic, changes, current) {
+  if (changes.name === null && ["avro-json", "json"].includes(current.encoding)) {
+    const consequence =
+      "Queries and clients will read its existing records as the JSON that is stored. In Avro's JSON encoding, a decimal is " +
+      "then an unreadable string of bytes, and a union is an object. Setting the schema again undoes that.";
+    return askToConfirm(`Remove the schema of ${topic}?`, consequence, "Set schema");
+  }
   const keepsSchema = current.name && changes.name !== null;
   if (!keepsSchema || !("encoding" in changes || "framing" in changes)) return true;
   const consequence =
@@ -45,7 +50,7 @@ export function schemaForm(topic, signal) {
   };
   name.control.addEventListener("change", showDetails);
   const register = h("a", { href: "#/schemas" }, "Register a schema");
-  const effect = "New values that do not match it are rejected. Existing records are not affected.";
+  const effect = "New values that do not match it are rejected. Existing records are not checked.";
   const hint = h("p.quiet", {}, register, " to choose it here. ", effect);
   const problem = h("div");
   const path = [...topic.path, "schema"];
@@ -68,8 +73,8 @@ export function schemaForm(topic, signal) {
     showDetails();
   });
   poll(5000, signal, async () => {
-    const listed = await get(["schemas"], { query: { limit: MAX_SCHEMAS }, signal }).catch(nullIfForbidden);
-    name.addOptions(listed?.schemas.map((schema) => schema.name) ?? []);
+    const listed = await listAll(["schemas"], signal).catch(nullIfForbidden);
+    name.addOptions(listed?.map((schema) => schema.name) ?? []);
     show(problem, !listed && h("p.quiet", {}, "Listing the schemas needs the scope ", h("code", {}, "schemas:read"), "."));
   });
   return editor.element;

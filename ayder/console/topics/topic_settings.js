@@ -42,8 +42,9 @@ function deleteSection(topic) {
   const { name, id, path, signal } = topic;
   const outcome = h("div.outcome");
   const remove = async () => {
-    const amount = `${plural(recordsIn(topic.info), "record")} (${bytes(bytesIn(topic.info))})`;
-    const lost = `${amount} will be deleted, with the topic's queues, committed offsets and idempotency keys.`;
+    const info = await topic.read();
+    const amount = `${plural(recordsIn(info), "record")} (${bytes(bytesIn(info))})`;
+    const lost = `${amount} will be deleted, with any later ones and the topic's queues, committed offsets and idempotency keys.`;
     const details = describeDependants(name, signal);
     if (!(await askToConfirm(`Delete ${name}?`, lost, "Delete topic", { name, details }))) return;
     await write("DELETE", path, { query: { topic_id: id } }).catch(async (error) => {

@@ -3,12 +3,13 @@
 import { followerNote } from "../cluster/cluster.js";
 import { topicGroupsView } from "../groups/groups.js";
 import { form, sheet } from "../shared/actions.js";
-import { get, write } from "../shared/api.js";
+import { write } from "../shared/api.js";
 import { bytes, count, h, plural, short, show } from "../shared/dom.js";
 import { ChoiceField, fieldRow, filledValues, NumberField, TextField } from "../shared/fields.js";
 import { topicUrl } from "../shared/location.js";
 import { notify, warn } from "../shared/notifications.js";
-import { filterField, pageLinks, properties, Table } from "../shared/parts.js";
+import { NamedList } from "../shared/paging.js";
+import { properties, Table } from "../shared/parts.js";
 import { poll } from "../shared/polling.js";
 import { produceView } from "./produce.js";
 import { recordsView } from "./records.js";
@@ -39,7 +40,7 @@ const nameOf = ({ topic, storage, priorities }) => [
 ];
 
 // -- topic list --------------------------------------------------------------------------------------------------------
-function listView({ page, query, signal, monitor }) {
+function listView({ page, signal, monitor }) {
   const rate = (topic, name) => monitor.reading?.rate(`ayder_topic_${name}_total`, { topic }) ?? null;
   const number = (title, by, format = count) => ({ title, kind: "number", of: (item) => format(by(item)), by });
   const table = new Table(
@@ -58,20 +59,12 @@ function listView({ page, query, signal, monitor }) {
     ],
     { key: (item) => item.topic, empty: "No topics found. Choose New topic, or produce a record to create one." },
   );
-  const more = h("p.buttons");
-  const after = query.get("after");
-  let topics = null;
-  const update = () => topics && table.update(topics.filter(({ topic }) => filter.matches(topic)));
-  const filter = filterField("Filter topics", update);
-  page.append(h("div.title", {}, h("h1", {}, "Topics"), h("div.tools", {}, filter.element), newTopic()), table.element, more);
-  page.append(followerNote(monitor, signal, "the rates of reads and of rocket topics"));
-  monitor.follow(signal, update);
-  poll(5000, signal, async () => {
-    const listed = await get(["broker", "topics"], { query: { limit: PAGE, after, sizes: 1 }, signal });
-    topics = listed.topics;
-    update();
-    show(more, pageLinks(listed.next_after));
-  });
+  const textOf = ({ topic }) => topic;
+  const list = new NamedList(table, ["broker", "topics"], { size: PAGE, query: { sizes: 1 }, textOf, signal });
+  const title = h("div.title", {}, h("h1", {}, "Topics"), h("div.tools", {}, list.filter.element), newTopic());
+  page.append(title, table.element, list.pages, followerNote(monitor, signal, "the rates of reads and of rocket topics"));
+  monitor.follow(signal, () => table.items.length && table.update());
+  poll(5000, signal, () => list.load());
 }
 
 function newTopic() {
@@ -115,7 +108,7 @@ async function topicView(route) {
   const links = Object.entries(TABS).map(([name, [title]]) =>
     h("a", { href: topicUrl(topic, name), "aria-current": name === tab ? "page" : null }, title),
   );
-  const content = h("section");
+  const content = h("section.panel", { tabindex: -1 });
   const queryLink = h("a", { href: `#/query?topic=${encodeURIComponent(topic)}` }, "Query");
   page.append(
     h("p.breadcrumbs", {}, h("a", { href: "#/topics" }, "Topics"), " /"),

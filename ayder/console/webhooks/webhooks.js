@@ -48,6 +48,7 @@ export function webhooksView({ page, signal }) {
     const status = await get(["broker", "webhooks"], { signal });
     inbound.update(status.in);
     outbound.update(status.out);
-    show(note, `Requests are counted by ${status.node_id} since it started.`);
+    const missing = status.uncounted && ` The counts lack those of ${status.uncounted.join(", ")}, which did not respond.`;
+    show(note, `Requests are counted since each node started, and outbound ones only by ${status.node_id}.`, missing);
   });
 }

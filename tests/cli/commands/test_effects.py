@@ -22,8 +22,8 @@ def fill(client, topic, *values):
         client.topic(topic).send(value)
 
 
-def fail_next(client, topic):
-    path = f"/broker/queue/{topic}/g"
+def fail_next(client, topic, group="g"):
+    path = f"/broker/queue/{topic}/{group}"
     (job,) = client.api("POST", f"{path}/receive").json()["messages"]
     client.api("POST", f"{path}/dead-letter", body=b'{"receipts":["%b"]}' % job["receipt"].encode())
 
@@ -58,6 +58,15 @@ def test_dead_letters_are_hidden_only_by_force_and_a_second_death_is_shown(cli, 
     with pytest.raises(Conflict):
         queue.configure()
     queue.configure(force=True)
+
+
+def test_a_task_that_has_died_again_does_not_read_as_finished(cli, client):
+    fill(client, "shop.default", '{"task":"charge","args":[],"kwargs":{},"id":"a"}')
+    client.queue("shop.default", "workers").configure(dead_letter="shop.default.dead", max_attempts=10_000)
+    fail_next(client, "shop.default", "workers")
+    cli("queue", "redrive", "shop.default", "workers")
+    fail_next(client, "shop.default", "workers")
+    assert "state        redriven, and dead again as default:0:1" in cli("tasks", "show", "shop", "default:0:0").lines
 
 
 @pytest.mark.slow

@@ -101,12 +101,15 @@ class Control:
     edits: bool = False
     """Whether the form shows stored values."""
     within: str = "main"
+    is_forced: bool = False
+    """Whether the node refuses the first write, so that the last dialog leads to a second."""
 
     def __str__(self):
         return f"{self.button} in {self.page}"
 
 
 _TOPIC, _JOB = "/broker/topics/@", f"{QUEUE}/jobs/0/0"
+CHANGED = "Someone has changed this"
 _SETTINGS, _QUEUE, _DEAD = "topics/@/settings", "queues/@/@", "queues/@/@?state=dead"
 _ONE_DEAD_LETTER = (f"{QUEUE}/jobs?state=dead", {"jobs": [{"offset": 1}]})
 _KEPT_BY_A_SCHEDULE = {"headers": {"a": "b"}, "catch_up_ms": 0, "key_b64": "/w==", "partition": 1, "every_ms": 90_001}
@@ -127,12 +130,12 @@ CONTROLS = [
             (_TOPIC, {"partitions": [{"retention": {"ttl_ms": 172_800_000, "max_bytes": size, "keep_unfinished": True}}
                                      for size in (3000, 0)]}),
             typed={"Retention (hours)": "48"}, meanwhile=[("POST", "/broker/retention", {"topic": "@", "keep_unfinished": True})],
-            asks=("No record exceeds",), edits=True),
+            asks=(CHANGED, "No record exceeds"), edits=True),
     Control("Set partitions", _SETTINGS, TOPIC, (_TOPIC, {"partition_count": 3}), typed={"Number of partitions": "3"},
             edits=True),
     Control("Set schema", _SETTINGS, [*TOPIC, *SCHEMA, ("PUT", f"{_TOPIC}/schema", {"name": "@"})],
             (_TOPIC, {"schema": {"version": 1, "encoding": "binary"}}), typed={"Version": "1"},
-            meanwhile=[("PUT", f"{_TOPIC}/schema", {"name": "@", "encoding": "binary"})], edits=True),
+            meanwhile=[("PUT", f"{_TOPIC}/schema", {"name": "@", "encoding": "binary"})], asks=(CHANGED,), edits=True),
     Control("Set schema", _SETTINGS, [*TOPIC, *SCHEMA, ("PUT", f"{_TOPIC}/schema", {"name": "@", "encoding": "binary"})],
             (_TOPIC, {"had_schema": True}), chosen={"Validate with": ""}),
     Control("Delete topic", _SETTINGS, STREAM, (_TOPIC, 404), asks=("The continuous query @ uses it",), guard="topic_id"),
@@ -140,20 +143,20 @@ CONTROLS = [
     Control("Reset", "groups/@", GROUP, ("/broker/groups/@", {"lag": 0}), sheet="Reset offsets",
             chosen={"Reset to": "offset"}, typed={"Offset": "2"}, asks=("skip 1 record",)),
     Control("Delete group", "groups/@", [*GROUP, ("PUT", "/broker/groups/@/members/m", {"topics": "@"})],
-            ("/broker/groups/@", 404), asks=("running member would replay everything", "is in use")),
+            ("/broker/groups/@", 404), asks=("running member would replay everything", "is in use"), is_forced=True),
     Control("Delete group", "groups/@.redrive", [*DEAD, ("POST", f"{QUEUE}/discard", {"all": True})],
             ("/broker/groups/@.redrive", 404), asks=("become dead letters again",)),
     Control("Pause", _QUEUE, WAITING, (QUEUE, {"paused": True})),
     Control("Resume", _QUEUE, [*WAITING, ("POST", f"{QUEUE}/pause", b"")], (QUEUE, {"paused": False})),
     Control("Save settings", _QUEUE, WAITING, (QUEUE, {"backoff_ms": [500, 60_000], "max_attempts": 7}), sheet="Settings",
-            typed={"Retry delays": "0.5, 60"}, meanwhile=[("PATCH", QUEUE, {"max_attempts": 7})], edits=True),
+            typed={"Retry delays": "0.5, 60"}, meanwhile=[("PATCH", QUEUE, {"max_attempts": 7})], asks=(CHANGED,), edits=True),
     Control("Save settings", _QUEUE, FOR_CONSUMERS, (QUEUE, {"dead_letter": "@.failed", "max_attempts": None}), sheet="Settings",
             typed={"Dead-letter topic": "@.failed"}, edits=True),
     Control("Save limits", _QUEUE, WAITING, (QUEUE, {"limits": {"rate": 9, "concurrency": 4}}), sheet="Limits",
-            typed={"Rate": "9"}, meanwhile=[("PUT", f"{QUEUE}/limits", {"concurrency": 4})], edits=True),
+            typed={"Rate": "9"}, meanwhile=[("PUT", f"{QUEUE}/limits", {"concurrency": 4})], asks=(CHANGED,), edits=True),
     Control("Save filter", _QUEUE, WAITING, (QUEUE, {"filter": {"key_prefix": TEXT, "header": "a:b"}}), sheet="Filter",
             typed={"Key prefix": TEXT}, meanwhile=[("PUT", f"{QUEUE}/filter", {"header": "a:b"})], edits=True,
-            asks=("will skip the records",)),
+            asks=(CHANGED, "will skip the records")),
     Control("Purge queue", _QUEUE, WAITING, (QUEUE, {"ready": 0}), asks=("skip 2 jobs",)),
     Control("Delete queue", _QUEUE, WAITING, ("/broker/queues?topic=@", {"queues": []}), asks=("repeat finished jobs",)),
     Control("Run now", _QUEUE, RETRYING, (QUEUE, {"due": 1}), ticks=True),
@@ -169,7 +172,7 @@ CONTROLS = [
             sheet="New schedule", typed={"Name": "@", "Topic": "@", "Key": TEXT, "Every": "1.5", "Value": TEXT}),
     Control("Create schedule", "schedules?filter=@", SCHEDULE, ("/schedules/@", {"value": TEXT, **_KEPT_BY_A_SCHEDULE}),
             sheet="New schedule", typed={"Name": "@", "Value": TEXT},
-            meanwhile=[("PUT", "/schedules/@", _DAILY | _KEPT_BY_A_SCHEDULE)], asks=("changes only its value",)),
+            meanwhile=[("PUT", "/schedules/@", _DAILY | _KEPT_BY_A_SCHEDULE)], asks=(CHANGED, "changes only its value")),
     Control("Pause", "schedules?filter=@", SCHEDULE, ("/schedules/@", {"paused": True}), within="td"),
     Control("Run now", "schedules?filter=@", SCHEDULE, ("/broker/topics/@/records", {"count": 3}), asks=("One extra record",)),
     Control("Delete", "schedules?filter=@", SCHEDULE, ("/schedules/@", 404), asks=("stop producing to @",)),
@@ -177,7 +180,7 @@ CONTROLS = [
             typed={"Key": TEXT, "Value": TEXT}, guard="cas"),
     Control("Save", "keys/@/k", KEY, ("/kv/@/k", {"value": "bmV3"}), typed={"Value": "new"}, guard="cas", edits=True),
     Control("Save", "keys/@/k", KEY, ("/kv/@/k", {"value": "bmV3"}), typed={"TTL": "3600"},
-            meanwhile=[("PUT", "/kv/@/k", b"new")], guard="cas"),
+            meanwhile=[("PUT", "/kv/@/k", b"new")], asks=(CHANGED,), guard="cas"),
     Control("Delete key", "keys/@/k", KEY, ("/kv/@/k", 404), asks=("still at version",), guard="cas"),
     Control("Register", "schemas", [], ("/schemas/@", {"schema": PROTO, "message": "B"}), sheet="New schema",
             chosen={"Type": "proto"}, typed={"Name": "@", "Message": "B", "Schema": PROTO}),

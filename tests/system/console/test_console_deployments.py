@@ -1,14 +1,18 @@
-"""The console of a follower, under a path prefix of nginx, while the cluster changes its leader, hangs and loses its quorum."""
+"""The console of a follower, behind nginx with TLS and a path prefix, while the cluster changes its leader or fails."""
+
+import re
 
 import pytest
 
-from tests.support.nginx import NGINX, running_nginx
+from ayder.config.loading import token_hash
+from tests.support.nginx import NAME, NGINX, make_certificate, running_nginx
 from tests.support.ports import free_ports
 from tests.support.waiting import HANG_S
 from tests.system.cluster.local import Cluster
 from tests.system.console.chromium import CHROMIUM
-from tests.system.console.helpers import Node, rows
-from tests.system.console.inventory import CLUSTER_BUTTON, CONTROLS, EVERYTHING, PAGES, TOPIC, WAITING, Control
+from tests.system.console.firefox import FIREFOX, Firefox
+from tests.system.console.helpers import Node, rows, sign_in
+from tests.system.console.inventory import BIG, CLUSTER_BUTTON, CONTROLS, EVERYTHING, PAGES, TOPIC, WAITING, Control
 from tests.system.console.user import User
 
 pytestmark = [
@@ -25,20 +29,28 @@ IS_RED = "document.body.dataset.health === 'bad'"
 class Follower(Node):
     """The cluster's followers redirect by default, so every request has to ask to be forwarded, as the console's must."""
 
+    def __init__(self, proxy_url, own_url):
+        super().__init__(proxy_url)
+        self._direct = Node(own_url)
+
     def call(self, method, path, body=None, kind=""):
-        return super().call(method, f"{path}{'&' if '?' in path else '?'}forward=1", body, kind)
+        return self._direct.call(method, f"{path}{'&' if '?' in path else '?'}forward=1", body, kind)
 
 
 @pytest.fixture(scope="module")
 def deployment(tmp_path_factory):
     folder = tmp_path_factory.mktemp("deployment")
     (port,) = free_ports(1)
-    with Cluster(folder) as cluster:
+    reader = f'{{name = "reader", sha256 = "{token_hash("reader")}", scopes = ["read:*"]}}'
+    tokens = f'[{{name = "dev", sha256 = "{token_hash("dev")}"}}, {reader}]'
+    with Cluster(folder, auth__tokens=tokens) as cluster:
         cluster.start()
         cluster.wait_founded()
         # The rewrite starts from the original URI, so that percent-encoded keys pass unchanged.
         server = f"""server {{
-            listen 127.0.0.1:{port};
+            listen 127.0.0.1:{port} ssl;
+            ssl_certificate {make_certificate(folder)};
+            ssl_certificate_key {folder}/{NAME}.key;
             location / {{ return 418; }}
             location {PREFIX}/ {{
                 rewrite ^ $request_uri;
@@ -49,7 +61,7 @@ def deployment(tmp_path_factory):
             }}
         }}"""
         with running_nginx(folder, server, port):
-            yield cluster, Follower(f"http://127.0.0.1:{port}{PREFIX}")
+            yield cluster, Follower(f"https://127.0.0.1:{port}{PREFIX}", f"http://127.0.0.1:{cluster.client_ports[PROXIED]}")
 
 
 @pytest.fixture
@@ -63,6 +75,7 @@ def cluster(deployment):
 
 @pytest.fixture
 def user(browser, deployment, cluster):
+    browser.send("Security.setIgnoreCertificateErrors", ignore=True)
     user = User(browser, deployment[1])
     browser.see(f"{PROXIED} · follower")
     yield user
@@ -73,6 +86,50 @@ def test_every_page_opens(user):
     user.given(EVERYTHING)
     for page, text in PAGES.items():
         user.open(page, text)
+
+
+@pytest.mark.soak
+@pytest.mark.skipif(FIREFOX is None, reason="no firefox on the path")
+def test_every_page_opens_and_forms_save_in_firefox(deployment, cluster, tmp_path):
+    with Firefox(tmp_path) as firefox:
+        user = User(firefox, deployment[1], records_writes=False)
+        user.given(EVERYTHING)
+        for page, text in PAGES.items():
+            user.open(page, text)
+            assert not re.search(rf"NaN|undefined|Console error|has not loaded|{BIG - 1}", firefox.text()), page
+
+        user.open("keys/@/k", "Expires")
+        firefox.fill("Value", "new")
+        firefox.click("button", "Save")
+        firefox.see("was saved")
+        assert user.read("/kv/@/k")["value"] == "bmV3"
+
+        user.open("groups/@", "High watermark")
+        firefox.click("summary", "Reset offsets")
+        firefox.click("button", "Reset")
+        user.confirm("2 finished jobs will run again")
+        user.see("Reset @ to earliest")
+
+        user.open("topics/@", "2 records")
+        firefox.fill("Contains", "nothing")
+        firefox.press("Enter")
+        user.see("0 records found in 2 scanned")
+
+
+def test_a_follower_that_hangs_turns_red_without_the_scope_admin(browser, deployment, cluster):
+    browser.send("Security.setIgnoreCertificateErrors", ignore=True)
+    sign_in(browser, deployment[1], "reader")
+    browser.see("All 3 nodes are healthy")
+    cluster.pause("n3")
+    try:
+        browser.until(IS_RED)
+        browser.see("n3 is unreachable")
+        browser.see("2 of 3 voters healthy")
+        assert browser.evaluate("document.querySelector('.node.bad strong').innerText") == "n3"
+    finally:
+        cluster.resume("n3")
+    browser.see("All 3 nodes are healthy")
+    browser.open("about:blank")
 
 
 @pytest.mark.parametrize("share", [slice(None, None, 5), pytest.param(slice(None), marks=pytest.mark.soak)], ids=["some", "all"])

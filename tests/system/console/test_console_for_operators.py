@@ -37,7 +37,7 @@ def test_an_unreachable_node_is_reported_on_every_page(browser: Browser, tmp_pat
         good = browser.until(f"document.body.dataset.health === 'good' && {COLOUR}")
         cluster.kill(other)
         browser.see(f"{other} is unreachable")
-        browser.see("2 of 3 voters are reachable. Writes continue, but will stop if another voter fails.")
+        browser.see("2 of 3 voters healthy: the loss of one voter would stop writes.")
         assert browser.evaluate(COLOUR) != good
         go(browser, "#/topics")
         browser.until(f"document.querySelector('header').innerText.includes('{other} is unreachable')")

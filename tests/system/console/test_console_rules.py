@@ -1,5 +1,6 @@
 """The console's five rules, each checked on every page or control of ``inventory.py``."""
 
+import dataclasses
 import json
 import re
 import urllib.parse
@@ -8,7 +9,17 @@ from pathlib import Path
 import pytest
 
 from tests.system.console.chromium import CHROMIUM
-from tests.system.console.inventory import BIG, CLUSTER_BUTTON, CONTROLS, EVERYTHING, PAGES, READING_BUTTONS, STATIC_PAGES, TEXT
+from tests.system.console.inventory import (
+    BIG,
+    CHANGED,
+    CLUSTER_BUTTON,
+    CONTROLS,
+    EVERYTHING,
+    PAGES,
+    READING_BUTTONS,
+    STATIC_PAGES,
+    TEXT,
+)
 from tests.system.console.user import User
 
 pytestmark = [
@@ -160,7 +171,7 @@ def test_consequences_come_first_and_each_action_happens_once(user, browser):
         writes = user.finish()
         browser.evaluate(second_click)
 
-        assert len(writes + user.finish()) == max(1, len(control.asks)), control
+        assert len(writes + user.finish()) == 1 + control.is_forced, control
         assert control.asks or writes[0]["method"] != "DELETE" or control.button == "Set schema", control
         assert all(write["key"] or "cas" in write["query"] for write in writes), control
         user.check_stored(control)
@@ -170,12 +181,13 @@ def test_saved_means_that_it_took_effect_and_every_warning_is_shown(user, browse
     successes = "document.querySelectorAll('.notice.done, .message:not(.lasting)')"
     for entry in CONTROLS:
         control = user.approach(entry)
-        if len(control.asks) > 1:
+        if control.is_forced:
             continue  # its first write is refused anyway, and other controls have its code
         browser.evaluate(f"{successes}.forEach((element) => element.remove())")
         user.fill_in(control)
         user.fake(nextWrite="refused")
         user.use(control)
+        control = dataclasses.replace(control, asks=[text for text in control.asks if text != CHANGED], meanwhile=[])
         user.sees_in_window(".notice.failed", "faked refusal")
         if control.edits:
             user.fake(nextWrite="ignored")

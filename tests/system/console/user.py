@@ -32,11 +32,12 @@ def part_of(actual, expected):
 
 
 class User:
-    def __init__(self, browser, node, token="dev"):
+    def __init__(self, browser, node, token="dev", *, records_writes=True):
         self.browser = browser
         self.node = node
         self.name = ""
-        browser.send("Page.addScriptToEvaluateOnNewDocument", source=Path(__file__).with_name("network.js").read_text())
+        if records_writes:  # only in Chromium
+            browser.send("Page.addScriptToEvaluateOnNewDocument", source=Path(__file__).with_name("network.js").read_text())
         sign_in(browser, node, token)
 
     def given(self, requests):
@@ -124,7 +125,7 @@ class User:
         self.see(text, "dialog")
         if name := self.browser.evaluate("document.querySelector('dialog .field code')?.textContent"):
             self.browser.fill("Type ", name)
-        self.browser.evaluate("window.asked = document.querySelector('dialog')")
+        self.browser.evaluate("void (window.asked = document.querySelector('dialog'))")
         self.browser.click("dialog button.danger")
         self.browser.until("!asked.isConnected")
 

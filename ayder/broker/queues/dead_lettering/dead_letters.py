@@ -113,11 +113,8 @@ class LeasedRecord:
     @property
     def first_job(self) -> tuple[int, int] | None:
         """The partition and offset of the job that this redriven copy, or the job of this dead letter, repeats."""
-        headers = dict(self.headers)
-        fields = _FIRST_JOB.fullmatch(headers.get(FIRST_JOB, b""))
-        if fields is None or not (ONLY_FOR in headers or self.origin):  # otherwise a query has copied it from another topic
-            return None
-        return int(fields[1]), int(fields[2])
+        fields = _FIRST_JOB.fullmatch(dict(self.headers).get(FIRST_JOB, b""))
+        return None if fields is None else (int(fields[1]), int(fields[2]))
 
     @property
     def origin(self) -> Mapping[str, str]:

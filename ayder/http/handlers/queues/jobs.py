@@ -72,7 +72,7 @@ _STATE: Final = Text("state", "List only jobs in this state; by default, all but
 _LIMIT: Final = Limit(description="Maximum number of jobs", most=MAX_JOBS)
 _CURSOR: Final = Text("cursor", "The `next_cursor` of the previous page")
 _NEWEST_FIRST: Final = Flag("newest_first", "1: with `state=dead`, begin with the newest dead letter", as_integer=True)
-_DETAILS: Final = Flag("details", "1: also return the record, the stored failure and `dead_again`", as_integer=True)
+_DETAILS: Final = Flag("details", "1: also return the record and the stored failure", as_integer=True)
 
 
 class JobId(msgspec.Struct, forbid_unknown_fields=True):
@@ -296,11 +296,11 @@ def get_job(context: Context, request: Request, parameters: tuple[bytes, ...]) -
             job = None
         else:
             fields = api.Job(ok=True, **_job_fields(context, queue, job))
+        if fields["state"] == FINISHED and (successor := await dead_again(context.fetcher, index, queue, topic, position)):
+            fields["dead_again"] = position_fields(successor)
 
         if not with_details:
             return json_response(fields)
-        if fields["state"] == FINISHED and (successor := await dead_again(context.fetcher, index, queue, topic, position)):
-            fields["dead_again"] = position_fields(successor)
         if job is not None and job.dead_letter is not None and dead is not None:  # retention may have deleted the original
             return await _with_record(context, queue, dead, job.dead_letter, fields)
         return await _with_record(context, queue, topic, position, fields)

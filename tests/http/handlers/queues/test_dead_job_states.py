@@ -15,7 +15,7 @@ CHANGES = {
 
 
 async def job(client, offset):
-    return await client.get(f"{QUEUE}/jobs/0/{offset}?details=1")
+    return await client.get(f"{QUEUE}/jobs/0/{offset}")
 
 
 async def make_dead_job(client):
