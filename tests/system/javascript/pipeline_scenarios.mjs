@@ -20,6 +20,7 @@ class ScriptedNode {
 
   static async start(options = {}) {
     stopClock();
+    Date.now = () => 0; // however long the machine stalls, no idle connection expires
     const node = new ScriptedNode();
     const server = net.createServer((socket) => node.#serve(socket));
     await once(server.listen(0, "127.0.0.1").unref(), "listening");
@@ -250,7 +251,7 @@ export async function aWriteWhoseConnectionBrokeMayHaveHappened() {
 }
 
 export async function aResponseThatNoCallAskedForIsNotGivenToTheNext() {
-  for (const length of [10, Infinity]) {
+  for (const length of [-3, Infinity]) {
     const node = await ScriptedNode.warm(1);
     const resume = node.hold();
     node.handle = ([{ socket, encode }]) => socket.write(encode() + encode().slice(0, length));
@@ -280,12 +281,10 @@ export async function maxInFlightCountsPipelinedCalls() {
 }
 
 export async function aThawedFunctionUsesNoPipelineFromBefore() {
-  let now = 0;
-  Date.now = () => now;
   const node = await ScriptedNode.warm(1);
   await node.publish(0);
   assert.equal(node.sockets.length, 1);
-  now = 36_000;
+  Date.now = () => 36_000;
   await node.publish(0);
   assert.equal(node.sockets.length, 2);
 }
