@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import struct
 from collections.abc import Sequence
-from operator import itemgetter
+from itertools import repeat
 from typing import Final
 
 from ayder.schemas.errors import Undecodable
@@ -55,11 +55,13 @@ def schema_id_of(value: bytes) -> int:
     return number
 
 
-def have_headers(values: Sequence[bytes]) -> bool:
-    """Return whether every value is long enough for a Confluent header, and starts with its zero byte."""
-    shortest = min(map(len, values), default=HEADER_BYTES)
-    first_bytes = map(itemgetter(0), values)
-    return shortest >= HEADER_BYTES and not any(first_bytes)
+def without_same_header(values: Sequence[bytes], first_payload: bytes) -> list[bytes]:
+    """Return the values' payloads, given that of the first. Raises ``Undecodable`` unless all have the same header."""
+    header = values[0][: len(values[0]) - len(first_payload)]
+    payloads = list(map(bytes.removeprefix, values, repeat(header)))
+    if sum(map(len, values)) - sum(map(len, payloads)) != len(header) * len(values):
+        raise Undecodable("the values have different headers")
+    return payloads
 
 
 def without_header(value: bytes) -> bytes:

@@ -20,13 +20,13 @@ from typing import Any, Final
 from ayder.schemas.avro.logical_types import (
     DURATION_FIELDS,
     FRACTION_DIGITS,
-    LOCAL_EPOCH,
     LogicalType,
     converter_for,
     is_decimal,
     logical_type,
 )
 from ayder.schemas.avro.names import kind_of
+from ayder.schemas.time_text import LOCAL_EPOCH
 
 Parser = Callable[[Any], Any]
 """A function that converts a plain value of one type to its stored form."""

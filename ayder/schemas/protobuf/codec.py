@@ -26,9 +26,10 @@ import msgspec
 from google.protobuf import descriptor, json_format, message
 
 from ayder.formats.json_depth import TOO_DEEP, nests_too_deeply
-from ayder.schemas.confluent import split_message_indexes
-from ayder.schemas.decoding import STRICT, Encoding, Framing, ReadOptions
+from ayder.schemas.confluent import split_message_indexes, without_same_header
+from ayder.schemas.decoding import STRICT, Encoding, Framing, Paths, ReadOptions, leading_payloads
 from ayder.schemas.errors import LARGE_PAYLOAD_BYTES, OverLimit, SchemaRefused, Undecodable, describe_binary_error, json_of
+from ayder.schemas.protobuf.columns import ColumnConverter, ColumnPlanner, Unsuitable
 from ayder.schemas.protobuf.descriptors import (
     files_of,
     message_called,
@@ -40,7 +41,7 @@ from ayder.schemas.protobuf.descriptors import (
 )
 from ayder.schemas.protobuf.exact_integers import exact_json, may_be_rounded
 from ayder.schemas.protobuf.field_aliases import FieldAliases
-from ayder.schemas.protobuf.values import Converter, PlainMessages
+from ayder.schemas.protobuf.values import BASE_MAX_DEFAULTS, Converter, PlainMessages
 
 _MAX_JSON_MESSAGES: Final = 101
 """Maximum message nesting in JSON, including the top level. Matches the library's limit for the binary encoding."""
@@ -52,6 +53,8 @@ _FIELD_BYTES: Final = 8
 """The memory that the library allocates for each field of a message."""
 _INLINE_SHARE: Final = 32
 """The largest accepted payload is this many times the size of the largest that may be decoded inline."""
+_MAX_BATCH_BYTES: Final = 16 << 10
+"""Maximum size of the payloads to decode in one call."""
 
 # Limits for JSON payloads.
 _SMALL_JSON_BYTES: Final = 10_000
@@ -96,6 +99,9 @@ class _PayloadLimits:
         memory_per_message = _FIELD_BYTES * max_fields
         self.binary_bytes = 2 * _MAX_PARSED_BYTES // memory_per_message
         self.inline_binary_bytes = self.binary_bytes // _INLINE_SHARE
+        self.batch_bytes = min(_MAX_BATCH_BYTES, self.inline_binary_bytes)
+        self.batched_payload_bytes = 2 * (BASE_MAX_DEFAULTS // max_fields - 1)
+        """A payload of at most this size, in a batch, cannot exceed any limit on its values or defaults."""
         self.inline_json_objects = _MAX_INLINE_FIELDS // max_fields
         self._max_fields = max_fields
 
@@ -158,6 +164,7 @@ class ProtobufCodec:
         self._plain = PlainMessages(self._pool, options, apply_defaults=apply_defaults)
         self._top_level_converters: dict[str, Converter] = {}
         """The converters for whole payloads, which also apply the aliases, keyed by full message name."""
+        self._column_converters: dict[tuple[type[message.Message], Paths], ColumnConverter | None] = {}
         self._aliases.check(payload_types)
         for message_type in payload_types:
             self._top_level_converters[message_type.full_name] = self._aliases.converter(message_type, self._plain)
@@ -188,6 +195,32 @@ class ProtobufCodec:
             if self._json:
                 raise Undecodable(_describe_json_error(error)) from error
             raise Undecodable(describe_binary_error(payload, error, is_framed=self._framed)) from error
+
+    def decode_leading(self, payloads: Sequence[bytes], paths: Paths) -> list[Any] | None:
+        """Decode at least the fields at ``paths`` of the first payloads. Return ``None`` if each must be decoded by itself."""
+        if self._json or self._aliases.new_names:
+            return None
+        message_class = self._class
+        payloads = leading_payloads(payloads, self._limits.batch_bytes, overhead_bytes=1)
+        if not payloads or max(map(len, payloads)) > self._limits.batched_payload_bytes:
+            return None
+        try:
+            if self._framed:
+                first_payload, message_class = self._unframed(payloads[0])
+                payloads = without_same_header(payloads, first_payload)
+            convert = self._column_converter(message_class, paths)
+            return None if convert is None else convert(list(map(message_class.FromString, payloads)))
+        except (Undecodable, *LIBRARY_ERRORS):  # ``decode`` describes the error
+            return None
+
+    def _column_converter(self, message_class: type[message.Message], paths: Paths) -> ColumnConverter | None:
+        key = (message_class, paths)
+        if key not in self._column_converters:
+            try:
+                self._column_converters[key] = ColumnPlanner(self._plain).converter(message_class.DESCRIPTOR, paths)
+            except Unsuitable:
+                self._column_converters[key] = None
+        return self._column_converters[key]
 
     def to_binary(self, payload: bytes) -> bytes:
         """Convert a JSON payload without a Confluent header to the binary encoding, or raise ``Undecodable``."""

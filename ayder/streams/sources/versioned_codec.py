@@ -30,7 +30,7 @@ from ayder.model.origin import Origin
 from ayder.schemas.codec_cache import CodecCache
 from ayder.schemas.codecs import SlowCodec, has_large
 from ayder.schemas.confluent import HEADER_BYTES, header_for
-from ayder.schemas.decoding import Codec
+from ayder.schemas.decoding import Codec, Paths
 from ayder.schemas.errors import LARGE_PAYLOAD_BYTES
 from ayder.schemas.registry import SchemaRegistry
 from ayder.schemas.topics.record_codecs import Period, RecordCodecs
@@ -132,7 +132,7 @@ class VersionedCodec(SwitchingCodec):
         """For a continuous query, the id of each version after the reader, by its Confluent header."""
         self._by_header = _ByHeader(period=None)
 
-    def decode_leading(self, values: Sequence[bytes]) -> list[Any] | None:
+    def decode_leading(self, values: Sequence[bytes], paths: Paths) -> list[Any] | None:
         """Decode some or all of the first values in one call, or return ``None`` if they must be decoded one at a time."""
         # The selected codec may be a wrapper that tries several others (``parts``). Decoding in one call uses the first of those
         # directly, which is wrong for the wrapper below, because it must examine each value itself.
@@ -144,7 +144,7 @@ class VersionedCodec(SwitchingCodec):
         if not self.parts:
             return None
         decode = getattr(self.parts[0], "decode_leading", None)  # not every format has it
-        return None if decode is None else decode(values)
+        return None if decode is None else decode(values, paths)
 
     def select(self, batch: Batch) -> int:
         """Switch to the codec of the first record, and return how many records at the start of the batch it can decode.
