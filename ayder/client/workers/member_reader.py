@@ -13,7 +13,7 @@ from __future__ import annotations
 import heapq
 from collections import deque
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
-from itertools import accumulate, groupby
+from itertools import accumulate, groupby, takewhile
 from operator import attrgetter
 from typing import Generic
 from urllib.parse import quote, urlencode
@@ -180,4 +180,4 @@ def _as_many_as_fit(partitions: Sequence[TopicPartition], other_parameters: Mapp
         return []
     lengths = accumulate(len(quote(f"{_name_of(partition)},", safe="")) for partition in partitions)
     space = _MAX_QUERY_LENGTH - len(urlencode(other_parameters))
-    return [partition for partition, length in zip(partitions, lengths, strict=True) if length <= space]
+    return list(partitions[: len(list(takewhile(lambda length: length <= space, lengths)))])

@@ -25,6 +25,7 @@ import { Worker, interruptWorkers } from "./worker.js";
 
 const DEFAULT_HANDLER_TIMEOUT_MS = 300_000;
 const MAX_URL_KEY_LENGTH = 256;
+const MAX_LEASE_MS = 366 * 86_400_000;
 const TYPED_BATCH = { "content-type": "application/vnd.ayder.records+ndjson" };
 
 /** @implements {api.Client} */
@@ -168,7 +169,7 @@ export class Client {
     rejectUnknown(unknown);
     requireGroupAndHandler(group, handle);
     requireInteger("concurrency", concurrency, 1, MAX_RECEIPTS);
-    requireInteger("leaseMs", leaseMs, 1, MAX_TIMER_MS);
+    requireInteger("leaseMs", leaseMs, 1, MAX_LEASE_MS);
     requireInteger("graceMs", graceMs, 0, MAX_TIMER_MS);
     if (timeoutMs !== undefined) requireInteger("timeoutMs", timeoutMs, 1, MAX_TIMER_MS);
     if (typeof prefetch !== "boolean") throw new TypeError("prefetch must be true or false");

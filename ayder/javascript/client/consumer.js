@@ -3,6 +3,7 @@
 import { setImmediate } from "node:timers/promises";
 
 import { describeWithCauses } from "./errors.js";
+import { splitFilter } from "./filters.js";
 import { FIRST_BACKOFF_MS, LAST_REQUEST } from "./limits.js";
 import { TimestampMerge } from "./merge.js";
 import { OutputQueue } from "./output_queue.js";
@@ -50,10 +51,12 @@ export class Consumer {
   /** The error with which the consumer ends, because output is lost. */
   #outputError;
   #merge;
+  #filter;
 
   constructor(policy, options, partitions) {
     this.policy = policy;
     this.options = options;
+    this.#filter = splitFilter(options.filter);
     this.#merge = new TimestampMerge(partitions.map(partitionName));
   }
 
@@ -179,9 +182,9 @@ export class Consumer {
   }
 
   async #nextPage(cursor) {
-    const { topics, group, filter, pageSize } = this.options;
+    const { topics, group, pageSize } = this.options;
     const waitMs = cursor && this.#merge.isEmpty ? Math.min(CONSUME_WAIT_MS, this.timeUntilDue()) : 0;
-    const query = { topics, group, ...filter, limit: pageSize, encoding: "b64", wait_ms: waitMs };
+    const query = { topics, group, ...this.#filter.query, limit: pageSize, encoding: "b64", wait_ms: waitMs };
     const headers = cursor ? { "last-event-id": cursor } : {}; // a cursor can be too long for a URL
     const paused = this.#merge.heldPartitions;
     const page = await this.fetchPage({ query, headers, paused, waitMs, isWrite: false, signal: this.#stop.signal });
@@ -227,7 +230,7 @@ export class Consumer {
     for (const message of page.messages) {
       const { topic, partition, offset } = message;
       const record = new GroupRecord(topic, message, member);
-      if (skipErased && isErased(record)) continue;
+      if ((skipErased && isErased(record)) || !this.#filter.matches(record)) continue;
       const commit = { group: this.options.group, topic, topic_id: page.topic_ids[topic], partition, offset, member };
       const isSamePartition = previous?.commit.partition === partition && previous.commit.topic === topic;
       const name = isSamePartition ? previous.partitionName : partitionName(commit); // hashing a new string for each is slow

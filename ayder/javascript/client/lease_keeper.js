@@ -1,5 +1,7 @@
 /** Renews the leases of a worker's jobs. */
 
+import { MAX_TIMER_MS } from "./waiting.js";
+
 /** Holds a worker's jobs until their state is final, and extends all their leases in one request. */
 export class LeaseKeeper {
   /** @type {Map<string, import("./attempt.js").Attempt>} By receipt. Each adds and removes itself. */
@@ -15,8 +17,9 @@ export class LeaseKeeper {
 
   /** Return the interval's timer. A request that starts after a third of the lease times out as that expires. */
   start() {
-    const timeLimits = { timeoutMs: Math.ceil((2 * this.#leaseMs) / 3), hedgeAfterMs: Math.ceil(this.#leaseMs / 6) };
-    return setInterval(() => this.renew([...this.held.values()], timeLimits), this.#leaseMs / 3);
+    const periodMs = Math.min(this.#leaseMs, MAX_TIMER_MS);
+    const timeLimits = { timeoutMs: Math.ceil((2 * periodMs) / 3), hedgeAfterMs: Math.ceil(periodMs / 6) };
+    return setInterval(() => this.renew([...this.held.values()], timeLimits), periodMs / 3);
   }
 
   async renew(attempts, timeLimits = {}) {

@@ -1,5 +1,6 @@
 /** Reads records without a group. */
 
+import { splitFilter } from "./filters.js";
 import { FIRST_BACKOFF_MS } from "./limits.js";
 import { isSeveral, segment } from "./names.js";
 import { hasAny, rejectUnknown, requireBoolean, requireInteger } from "./options.js";
@@ -42,6 +43,7 @@ class Reader {
   #path;
   /** @type {Record<string, any>} */
   #query;
+  #matches;
   #start;
   #follows;
   #skipsErased;
@@ -62,7 +64,7 @@ class Reader {
     this.#policy = policy;
     this.#topics = topics;
     this.#path = path;
-    this.#query = query;
+    ({ query: this.#query, matches: this.#matches } = splitFilter(query));
     this.#start = start instanceof Date ? `time:${timeParameter(start)}` : start;
     this.#follows = follow;
     this.#skipsErased = skipErased;
@@ -141,7 +143,7 @@ class Reader {
 
   #recordsOf(page) {
     const records = page.messages.map((message) => new StoredRecord(message.topic ?? this.#topics, message));
-    return this.#skipsErased ? records.filter((record) => !isErased(record)) : records;
+    return records.filter((record) => this.#matches(record) && !(this.#skipsErased && isErased(record)));
   }
 }
 

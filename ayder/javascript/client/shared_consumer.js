@@ -1,6 +1,7 @@
 /** A consumer that shares its group's partitions with others. */
 
 import { partitionName } from "./consumer.js";
+import { splitFilter } from "./filters.js";
 import { MEMBER_RETRY_MS, Member, NO_ASSIGNMENT } from "./member.js";
 import { segment } from "./names.js";
 import { Output } from "./output.js";
@@ -86,7 +87,7 @@ export class SharedConsumer {
    */
   async #applyStart({ signal }) {
     const { topics, group, filter, start } = this.options;
-    const query = { topics, group, ...filter, default_from: start, assignment: NO_ASSIGNMENT };
+    const query = { topics, group, ...splitFilter(filter).query, default_from: start, assignment: NO_ASSIGNMENT };
     const page = await this.policy.sendNow("GET", "/broker/records", { query, isWrite: false, signal, result: checkedPage });
     const call = { body: { topics, default_from: start }, isWrite: false, signal };
     await this.policy.sendNow("POST", `/broker/groups/${segment(group)}/start`, call);

@@ -7,4 +7,5 @@ const stop = new AbortController();
 process.once("SIGTERM", () => stop.abort());
 
 const handle = ({ topic, partition, offset }) => appendFileSync(ledger, `${kind} ${topic} ${partition} ${offset}\n`);
-await connect().consume("tenant.*", "ledger", handle, { commitIntervalMs: kind.endsWith("1") ? 0 : 1000, signal: stop.signal });
+const commitIntervalMs = kind.endsWith("1") ? 0 : 600_000;
+await connect().consume("tenant.*", "ledger", handle, { commitIntervalMs, signal: stop.signal });

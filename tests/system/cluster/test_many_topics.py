@@ -35,7 +35,7 @@ def handled(ledger):
 
 
 @pytest.mark.timeout(900)
-@short_and_long("count", 160, 1000)
+@short_and_long("count", 150, 1000)
 def test_each_record_is_handled_once_and_in_order(tmp_path, count):
     random = Random(count)
     sent = Counter()
@@ -64,6 +64,10 @@ def test_each_record_is_handled_once_and_in_order(tmp_path, count):
             return [sum(map(len, member["partitions"].values())) for member in client.group("ledger").info()["members"]]
         return []
 
+    def wait_for_even_shares(topics):
+        even_shares = [(topics * PARTITIONS + number) // len(KINDS) for number in range(len(KINDS))]
+        while_members_run(lambda: sorted(shares()) == even_shares, "the shares are uneven")
+
     with contextlib.ExitStack() as exits:
         cluster = exits.enter_context(Cluster(tmp_path, stable_leader=False, **ORDINARY_NODE))
         cluster.start()
@@ -74,19 +78,26 @@ def test_each_record_is_handled_once_and_in_order(tmp_path, count):
         for member in members:
             exits.callback(member.kill)
         add_topics([0])
-        while_members_run(lambda: sorted(shares()) == [2, 3, 3], "the members have not joined")
+        wait_for_even_shares(1)
 
         before_kill = count * 9 // 10
         add_topics(range(1, before_kill))
         while_members_run(lambda: handled(ledger)[0] == sent, "records are missing before the kill")
-        for number in range(before_kill):  # so that the members are far ahead of their commits
+        wait_for_even_shares(before_kill)
+
+        # Two members commit only between their turns, so their cursors now refer to the memory of the leader that is killed.
+        with client.transaction() as changes:
+            for topic, partition in sent:
+                changes.send(topic, "x", partition=partition)
+        sent.update(list(sent))
+        while_members_run(lambda: handled(ledger)[0] == sent, "records of the transaction are missing")
+        for number in range(10):
             send(number, range(PARTITIONS))
         cluster.kill(cluster.wait_leader())
         add_topics(range(before_kill, count))
 
         while_members_run(lambda: handled(ledger)[0] == sent, "records are missing")
-        even_shares = [(count * PARTITIONS + number) // len(KINDS) for number in range(len(KINDS))]
-        while_members_run(lambda: sorted(shares()) == even_shares, "the shares are uneven")
+        wait_for_even_shares(count)
         for member in members:
             member.stop()
         assert client.group("ledger").info()["lag"] == 0
