@@ -107,7 +107,10 @@ _OPERATIONS = _DEFAULTS["topics.max_batch_records"]
 
 TABLES = {
     "Requests and connections": [
-        setting("Body of a produce request, a transaction, a commit, an erasure or a queue worker's request", "http.max_produce_body_bytes"),
+        setting(
+            "Body of a produce request, a transaction, a commit, an erasure or a queue worker's request",
+            "http.max_produce_body_bytes",
+        ),
         setting("Other bodies, except KV values and schemas", "http.max_control_body_bytes"),
         setting("Request line", "http.max_request_line_bytes"),
         setting("Request head (request line and headers)", "http.max_head_bytes"),
