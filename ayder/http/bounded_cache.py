@@ -27,7 +27,8 @@ class BoundedCache(dict[K, V]):
 class WeightedCache(Generic[K, V]):
     """A cache of values that differ much in size. It drops those that were added longest ago."""
 
-    def __init__(self, max_weight: int) -> None:
+    def __init__(self, max_weight: int, max_entries: int = 256) -> None:
+        self._max_entries = max_entries
         self._entries = OrderedDict[K, tuple[V, int]]()
         self._spare_weight = max_weight
 
@@ -40,6 +41,6 @@ class WeightedCache(Generic[K, V]):
             self._spare_weight += self._entries.pop(key)[1]
         self._entries[key] = (value, weight)
         self._spare_weight -= weight
-        while self._spare_weight < 0:
+        while self._spare_weight < 0 or len(self._entries) > self._max_entries:
             _, (_, dropped_weight) = self._entries.popitem(last=False)
             self._spare_weight += dropped_weight

@@ -21,7 +21,7 @@ def describe_assignment(assignment: Assignment) -> tuple[str, dict[int, list[int
     description = _descriptions.get(assignment)
     if description is None:
         description = (str(assignment), numbers_by_topic(assignment.uids))
-        _descriptions.add(assignment, description, 16 + len(assignment.uids))
+        _descriptions.add(assignment, description, len(assignment.uids))
     return description
 
 
@@ -29,7 +29,7 @@ def parse_assignment(text: str, parameter: str) -> Assignment:
     assignment = _assignments.get(text)
     if assignment is None:
         assignment = _parsed(Assignment.parse, text, parameter, "assignment")
-        _assignments.add(text, assignment, 16 + len(assignment.uids) + len(text) // 64)
+        _assignments.add(text, assignment, len(assignment.uids) + len(text) // 64)
     return assignment
 
 

@@ -117,8 +117,8 @@ class SetCursors:
     def __init__(self) -> None:
         self._recent = WeightedCache[tuple[bytes, str], SetPosition](_CACHED_PARTITIONS)
         """By cursor and cluster id. A reader sends back the cursor that it got, which then needs no decoding."""
-        self._referenced = WeightedCache[tuple[bytes, str], bytes](MAX_REFERENCED_BYTES)
-        """The same for references, in MessagePack, which takes a twentieth of the memory."""
+        self._referenced = WeightedCache[tuple[bytes, str], bytes](MAX_REFERENCED_BYTES, max_entries=MAX_REFERENCED_BYTES >> 10)
+        """The same for references, in MessagePack, which takes far less memory."""
 
     def issue(self, position: SetPosition, cluster_id: str) -> bytes:
         size = position.size
@@ -128,7 +128,7 @@ class SetCursors:
             packed = msgspec.msgpack.encode(position)
             text = with_checksum(_REFERENCE + blake2b(packed, digest_size=16).digest())
             self._referenced.add((text, cluster_id), packed, len(packed))
-        self._recent.add((text, cluster_id), position, 16 + size + 4 * len(position.offsets))
+        self._recent.add((text, cluster_id), position, size + 4 * len(position.offsets))
         return text
 
     def decode(self, text: bytes, cluster_id: str, group: str, name: str, require_leader: Callable[[], None]) -> SetPosition:
