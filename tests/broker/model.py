@@ -125,9 +125,11 @@ class Model:
         entries, window_ms = topic.command.idempotency_window_entries, topic.command.idempotency_window_ms
         first = part.find(key, self.now, window_ms) if retry_identity else None
         if first is not None:
-            if first["digest"] != digest or first["batch"]:
+            is_other_form = first["batch"] is not None and len(first["batch"]) == 1 and first["digest"] == digest[::-1]
+            if not is_other_form and (first["digest"] != digest or first["batch"]):
                 return "idempotency_key_reused"
-            return ("appended", first["base"], first["count"], first["index"], True)
+            base, count = first["batch"][0] if is_other_form else (first["base"], first["count"])
+            return ("appended", base, count, first["index"], True)
         base = self.take(part, sizes)
         if retry_identity:
             facts = {"digest": digest, "base": base, "count": len(sizes), "index": self.index, "time": self.now, "batch": None}
@@ -144,6 +146,8 @@ class Model:
         if first is not None:
             same = first["digest"] == digest and first["batch"] is not None and len(first["batch"]) == len(runs)
             verdicts = [("appended", *each, first["index"], True) for each in first["batch"]] if same else []
+            if first["batch"] is None and len(runs) == 1 and first["digest"] == digest[::-1]:
+                verdicts = [("appended", first["base"], first["count"], first["index"], True)]
             return [("judged", True), *(verdicts or ["idempotency_key_reused"] * len(runs))]  # type: ignore[list-item]
         parts = [(self.run(uid, sizes, b""), len(sizes)) for uid, sizes in runs]
         bases = [(result[1], count) for result, count in parts if isinstance(result, tuple)]

@@ -39,8 +39,9 @@ from ayder.broker.state.topics import Topic
 from ayder.http.app import HttpApplication
 from ayder.http.authentication.auth import Principal
 from ayder.http.bounded_cache import BoundedCache
-from ayder.http.coalescing import records
+from ayder.http.coalescing import records, typed_records
 from ayder.http.coalescing.cohort import Cohort, PartitionWaiter, Responder, Result
+from ayder.http.coalescing.layout import Layout
 from ayder.http.coalescing.member import ParsedRequest
 from ayder.http.coalescing.placement import Placed, place
 from ayder.http.coalescing.sockets import CohortKey
@@ -50,11 +51,12 @@ from ayder.http.context import Context
 from ayder.http.handlers.produce import plain
 from ayder.http.handlers.produce.options import UNSET_KEYS, ProduceOptions, produce_options, retry_identity_of
 from ayder.http.handlers.produce.rocket import RECORD_ROUTE
-from ayder.http.handlers.produce.routes import produce
+from ayder.http.handlers.produce.routes import produce, produce_ndjson
 from ayder.http.handlers.shared.stringified_objects import STRINGIFIED_OBJECT
 from ayder.http.handlers.shared.write_acks import ack_level, committed_level
 from ayder.http.middleware.rate_limits import Usage
 from ayder.http.router import Match
+from ayder.model.commands import LEVEL_10
 from ayder.model.errors import AyderError
 from ayder.runtime import poller
 
@@ -92,8 +94,11 @@ class Acceptor:
         """Note the time at which all requests of this poll count as received."""
         self._received_ns = monotonic_ns()
 
-    def accept(self, key: CohortKey, requests: list[ParsedRequest]) -> Sequence[ParsedRequest]:
-        """Submit the records of one cohort, whose responses are sent later. Return the requests that are declined."""
+    def accept(self, key: CohortKey, requests: list[ParsedRequest], *, is_all_or_none: bool = False) -> Sequence[ParsedRequest]:
+        """Submit the records of one cohort, whose responses are sent later. Return the requests that are declined.
+
+        With ``is_all_or_none``, nothing is submitted if any request is returned.
+        """
         layout, path, token, query, is_idempotent = key
 
         # Check the route, the token and the rate limit. The ``memo`` caches the routes and tokens that passed before.
@@ -101,7 +106,7 @@ class Acceptor:
         if access is None or self._server.draining:
             return requests
         route_match, principal, usage = access
-        if route_match.route.handler is not produce:
+        if route_match.route.handler is not (produce_ndjson if layout.is_typed else produce):
             return requests
         exceeds_rate_limit = usage is not None and usage.available(time.time()) < len(requests)
         if exceeds_rate_limit:
@@ -112,6 +117,8 @@ class Acceptor:
         topic = self._broker.state.catalogue.by_name.get(topic_name)
         options = self._options_by_query.get(query) or self._parse_options(query)
         if topic is None or options is None or plain.has_unlisted_option(topic):
+            return requests
+        if topic.storage == ROCKET and (is_all_or_none or layout.is_typed):
             return requests
         if options.partition is not None and not 0 <= options.partition < len(topic.partitions):
             return requests
@@ -132,10 +139,7 @@ class Acceptor:
         if STRINGIFIED_OBJECT in values:
             return requests
 
-        # Add the HTTP headers and the delivery delay to the records. Both functions return false to decline the cohort.
-        if layout.record_headers is not None and not records.add_headers(layout, requests):
-            return requests
-        if options.delivery and not records.add_delay(self._context, topic, options, requests):
+        if not self._complete_records(layout, topic, options, requests):
             return requests
 
         # Validate the values against the topic's schema. Only the requests that do not pass are declined.
@@ -144,7 +148,7 @@ class Acceptor:
             # Validation blocks the event loop, so all the cohorts of a poll together get only one time slice for it.
             until_ns = self._received_ns + poller.TIME_SLICE_NS
             requests, invalid = records.validate(self._context, topic.schema, requests, until_ns)
-            if not requests:
+            if not requests or (invalid and is_all_or_none):
                 return invalid
 
         if topic.storage == ROCKET:
@@ -155,6 +159,17 @@ class Acceptor:
         if invalid:
             return [*invalid, *declined]
         return declined
+
+    def _complete_records(self, layout: Layout, topic: Topic, options: ProduceOptions, requests: list[ParsedRequest]) -> bool:
+        """Give the records their headers and their delivery delay. Return ``False`` to decline the cohort."""
+        if layout.is_typed:
+            # Without an idempotency key, ``ack=leader`` would be acknowledged before the commit, which a typed batch never is.
+            is_supported = requests[0].idempotency_key != b"" and not options.delivery
+            is_supported &= self._broker.state.level >= LEVEL_10  # an earlier release would not recognise a retry
+            return is_supported and typed_records.unpack(self._context.config, layout, requests)
+        if layout.record_headers is not None and not records.add_headers(layout, requests):
+            return False
+        return not options.delivery or records.add_delay(self._context, topic, options, requests)
 
     def _parse_options(self, query: bytes) -> ProduceOptions | None:
         """Parse and cache a cohort's options. Return ``None`` if they set more than a partition, a delay and the ack."""
@@ -193,6 +208,7 @@ class Acceptor:
         level = ack_level(broker.config, options.ack, topic.write_mode)  # which nodes must have a record before the response
         reported_level = committed_level(options.ack, level)
         cohort = Cohort(self._responder, route, principal, rate_limit_lines, self._received_ns, reported_level, topic.topic_id)
+        cohort.is_typed = requests[0].member.layout.is_typed
         timeout_ns = options.ack.timeout_ns or self._default_timeout_ns
         deadline_ns = self._received_ns + timeout_ns
 
@@ -286,4 +302,4 @@ def _take_fields(requests: list[ParsedRequest]) -> list[bytes]:
 
 
 def _retry_identities_of(requests: list[ParsedRequest]) -> list[bytes]:
-    return [retry_identity_of(request.idempotency_key, request.fields[0]) for request in requests]
+    return [request.retry_identity or retry_identity_of(request.idempotency_key, request.fields[0]) for request in requests]

@@ -34,9 +34,13 @@ class Layout(msgspec.Struct, eq=False, frozen=True):
     """The head, with a placeholder byte instead of the target and of each header value that may vary."""
     record_headers: dict[str, int] | None
     """The regex group of each record header, by name. ``None`` if there is at most a trace parent, which the parsers encode."""
+    is_typed: bool = False
+    """Whether the requests are typed batches of one record (``typed_records.py``)."""
 
 
-def layout_of(template: HeadTemplate, head: re.Match[bytes], record_headers: dict[str, int] | None = None) -> Layout:
+def layout_of(
+    template: HeadTemplate, head: re.Match[bytes], record_headers: dict[str, int] | None = None, *, is_typed: bool = False
+) -> Layout:
     """Return the layout of a template, given any head that matched it."""
     empty_group = head.re.groups  # a template's last group is always empty, and stands for absent headers
     header_groups = [template.memo.groups.get(name, empty_group) for name in _VALUES]
@@ -51,4 +55,4 @@ def layout_of(template: HeadTemplate, head: re.Match[bytes], record_headers: dic
 
     pattern = b"\r\n".join(lines) + b"\r\n\r\n"
     groups = (_PATH_GROUP, _QUERY_GROUP, *header_groups)
-    return Layout(template.match, groups=groups, pattern=pattern, record_headers=record_headers)
+    return Layout(template.match, groups=groups, pattern=pattern, record_headers=record_headers, is_typed=is_typed)

@@ -45,6 +45,10 @@ class Tails(dict[_Outcome, bytes]):
         return tail
 
 
+def record_body(offset: int, partition: int, tail: bytes) -> bytes:
+    return BODY_START % (offset, partition) + tail
+
+
 def rocket_tail(topic: RocketTopic, options: ProduceOptions) -> bytes:
     """Return the tail for new records of a rocket (in-memory) topic."""
     return b'%b,"duplicate":false%b}' % (topic.claims, optional_fields(options, started_ns=0))

@@ -7,7 +7,7 @@ from typing import Final
 import msgspec
 
 from ayder.http.api import admin as api
-from ayder.http.context import Context
+from ayder.http.context import Context, require_ready
 from ayder.http.messages import NO_STORE, HandlerResult, Request, Response, Work, json_response
 from ayder.http.middleware.forwarding import is_forwarded
 from ayder.http.middleware.read_index import asks_for_read_index, with_read_index
@@ -21,14 +21,19 @@ from ayder.raft.consensus import Role
 _HEALTHY: Final = msgspec.json.encode(api.Health(ok=1))
 ROLE: Final = Text("role", "leader: respond with 503 unless this node is the leader", choices=("leader",))
 CLUSTER: Final = Flag("cluster", "Also return each member's role and health, and the fault tolerance")
+LEADER: Final = Flag("leader", "1: ask for the leader's response, which a follower forwards like a write")
 
 
-def health(context: Context, _request: Request, _parameters: tuple[bytes, ...]) -> HandlerResult:
+def health(context: Context, request: Request, _parameters: tuple[bytes, ...]) -> HandlerResult:
     """Handle ``GET /health``, which succeeds as long as the event loop is running.
 
     From the feature level in a header, a client learns whether it may retry administrative requests (``http/once.py``).
+    From the instance, it learns whether two addresses lead to the same node (``client/requests/leader_discovery.py``).
     """
-    return Response(200, _HEALTHY, headers=((b"ayder-feature-level", b"%d" % context.broker.state.level),))
+    if b"leader=" in request.query and LEADER.read(Query(request.query)):
+        require_ready(context)
+    level = (b"ayder-feature-level", b"%d" % context.broker.state.level)
+    return Response(200, _HEALTHY, headers=(level, (b"ayder-instance", context.instance)))
 
 
 def ready(context: Context, request: Request, _parameters: tuple[bytes, ...]) -> HandlerResult:
@@ -89,7 +94,7 @@ def _readiness(context: Context, *, must_lead: bool = False, cluster: ClusterHea
 
 
 ROUTES = (
-    Route("GET", "/health", health, None, summary="Check that the process is alive", response=api.Health),
+    Route("GET", "/health", health, None, summary="Check that the process is alive", parameters=(LEADER,), response=api.Health),
     Route(
         "GET",
         "/ready",
