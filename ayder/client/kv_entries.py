@@ -69,12 +69,14 @@ def put_call(
     parameters = {"cas": cas, "ttl_ms": milliseconds_of("ttl", ttl)}
     headers = {"idempotency-key": request_key}
     is_urgent = bool(cas and ttl)  # a program may be renewing a lock of its own making
-    return Call("PUT", key_path(path, key), _version, parameters, as_bytes(value), headers, timeout=timeout, is_urgent=is_urgent)
+    body = as_bytes(value)
+    return Call("PUT", key_path(path, key), _version, parameters, body, headers, timeout=timeout, is_urgent=is_urgent, lane="put")
 
 
 def delete_call(path: str, key: str, request_key: str, cas: int | None, timeout: float | None) -> Call[bool]:
     """Return the request that deletes a key, given the arguments of ``put_call``. Its result is whether the key existed."""
-    return Call("DELETE", key_path(path, key), _deleted, {"cas": cas}, headers={"idempotency-key": request_key}, timeout=timeout)
+    headers = {"idempotency-key": request_key}
+    return Call("DELETE", key_path(path, key), _deleted, {"cas": cas}, headers=headers, timeout=timeout, lane="delete")
 
 
 def delete_key(policy: RetryPolicy, call: Call[T], if_gone: T) -> Plan[T]:
@@ -132,7 +134,7 @@ def get_call(path: str, key: str) -> Call[Entry | None]:
         entries = _listed(reply).entries
         return entries[0] if entries and entries[0].key == key else None
 
-    return Call("GET", path, entry_of, {"prefix": _bytes(key), "limit": 1, "values": 1}, changes=False)
+    return Call("GET", path, entry_of, {"prefix": _bytes(key), "limit": 1, "values": 1}, changes=False, lane="get")
 
 
 def list_call(path: str, prefix: str, after: bytes) -> Call[Listing]:

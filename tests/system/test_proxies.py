@@ -24,6 +24,7 @@ from tests.support.ports import free_ports
 from tests.support.server import Server
 from tests.support.soak import short_and_long
 from tests.support.waiting import HANG_S, wait_for
+from tests.system.cluster import pipelined_ledger
 from tests.system.cluster.local import Cluster
 from tests.system.deploy_files import DEPLOY
 from tests.system.javascript.ledger import running_ledger
@@ -196,6 +197,16 @@ def test_the_javascript_client_pipelines_nothing(site):
     with running_ledger(site.url, TOKEN, NODE_EXTRA_CA_CERTS=site.folder / f"{NAME}.pem") as ledger:
         ledger.wait_for("succeeded")
         assert ledger.check()["pipelined"] == 0
+
+
+async def test_the_python_client_pipelines_nothing(site, monkeypatch):
+    async def to_loopback(_host, port):
+        return socket.getaddrinfo("127.0.0.1", port, type=socket.SOCK_STREAM)
+
+    monkeypatch.setattr("ayder.client.transport.async_transport._resolve", to_loopback)
+    async with pipelined_ledger.running_ledger(site.url, token=TOKEN, verify=site._context) as ledger:
+        await ledger.wait_for("succeeded")
+    assert ledger.counts["pipelined"] == 0
 
 
 def test_the_poll_of_a_worker_that_has_disconnected_takes_no_record(site):

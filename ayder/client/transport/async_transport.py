@@ -10,6 +10,7 @@ import sys
 import time
 from collections.abc import Awaitable, Callable
 from contextlib import closing, nullcontext, suppress
+from dataclasses import dataclass
 from functools import partial
 from typing import Any, TypeAlias, TypeVar
 from weakref import WeakKeyDictionary
@@ -32,7 +33,8 @@ from ayder.client.transport.connections import (
     split_origin,
     tls_context,
 )
-from ayder.client.transport.http1 import encode_request
+from ayder.client.transport.http1 import encode_request, split_url
+from ayder.client.transport.pipeline import MAX_PIPELINED_BYTES, Pipeline, PipelinedCall
 
 T = TypeVar("T")
 _Check: TypeAlias = Callable[[], Awaitable[bool]] | None
@@ -49,12 +51,22 @@ MAX_RENEWALS = 8
 """Renewals have further connections, because acknowledgements and commits can come in bursts too."""
 NEXT_ADDRESS_DELAY_S = 0.25
 """Time after which the next address of a host is tried while the previous attempt continues (RFC 8305)."""
+GATHERING_ITERATIONS = 2
+"""For how many iterations of the event loop a pipeline stays open. A task that was woken by its reader runs one after it."""
+
+
+@dataclass(slots=True)
+class _Lane:
+    requests: int = 0
+    """How many are in progress."""
+    latest: Pipeline | None = None
 
 
 class _Slots:
-    """Limits the concurrent requests in one event loop."""
+    """Limits the concurrent requests in one event loop, and holds the lanes in which it has any."""
 
     def __init__(self) -> None:
+        self.lanes: dict[str, _Lane] = {}
         self.ordinary = anyio.Semaphore(MAX_ACTIVE_REQUESTS)
         self.reserved = anyio.Semaphore(MAX_URGENT_REQUESTS)
         self.for_renewals = anyio.Semaphore(MAX_RENEWALS)
@@ -83,9 +95,8 @@ class AsyncTransport:
         loop = anyio.lowlevel.current_token().native_token
         if exchange.is_long_poll:
             return await self._exchange(exchange, loop)
-        if loop not in self._slots:
-            self._slots[loop] = _Slots()
-        slots = self._slots[loop].choose(exchange)
+        of_loop = self._slots.get(loop) or self._slots.setdefault(loop, _Slots())
+        slots = of_loop.choose(exchange)
         try:
             slots.acquire_nowait()
         except anyio.WouldBlock:
@@ -94,14 +105,75 @@ class AsyncTransport:
                     await slots.acquire()
             except TimeoutError:
                 raise NoFreeConnection("all connections of this client are in use") from None
+
+        lane = of_loop.lanes.get(exchange.lane) or of_loop.lanes.setdefault(exchange.lane, _Lane())
+        lane.requests += 1
         try:
+            # The only request of its lane is sent at once, so one call at a time pays nothing for pipelining.
+            if lane.requests > 1 and self._may_pipeline(exchange, lane):
+                origin, request = encode_request(exchange)
+                if pipeline := self._open_pipeline(origin, lane):
+                    return await self._exchange_in(pipeline, exchange, request, loop)
             return await self._exchange(exchange, loop)
         finally:
             slots.release()
+            lane.requests -= 1
+            if not lane.requests:
+                del of_loop.lanes[exchange.lane]
 
     async def close(self) -> None:
         self._pool.close()
         await anyio.lowlevel.cancel_shielded_checkpoint()
+
+    def _may_pipeline(self, exchange: Exchange, lane: _Lane) -> bool:
+        if not exchange.lane or exchange.stop is not None or len(exchange.url) + len(exchange.body) > MAX_PIPELINED_BYTES:
+            return False
+        return (lane.latest is not None and lane.latest.is_open) or self._pool.has_offer(split_url(exchange.url)[0])
+
+    def _open_pipeline(self, origin: str, lane: _Lane) -> Pipeline | None:
+        """Return the lane's open pipeline or a new one, or ``None`` if the idle connections have been closed."""
+        if lane.latest is None or not lane.latest.is_open:
+            connection = self._pool.acquire(origin)
+            lane.latest = None if connection is None else Pipeline(connection, self._pool, time.monotonic)
+        return lane.latest
+
+    async def _exchange_in(self, pipeline: Pipeline, exchange: Exchange, request: bytes, loop: object) -> Reply:
+        call = PipelinedCall(request, exchange.silence_s)
+        try:
+            pipeline.add(call)
+            while call.outcome is None:
+                if pipeline.reader is not call:
+                    wakeup = call.wakeup = asyncio.Event() if isinstance(loop, asyncio.AbstractEventLoop) else anyio.Event()
+                    await wakeup.wait()
+                    continue
+                for _ in range(GATHERING_ITERATIONS):
+                    if pipeline.is_open:
+                        await anyio.lowlevel.checkpoint()
+                if pipeline.reader is call:
+                    await self._read(pipeline, call, exchange, loop)
+        finally:
+            pipeline.leave(call)
+        if isinstance(call.outcome, Broken):
+            raise call.outcome
+        return call.outcome
+
+    async def _read(self, pipeline: Pipeline, call: PipelinedCall, exchange: Exchange, loop: object) -> None:
+        """Advance a pipeline until its reader, ``call``, has an outcome."""
+        descriptor = pipeline.connection.socket.fileno()
+
+        async def is_gone() -> bool:
+            if exchange.is_gone is not None and await self._run_probes(exchange.is_gone, loop):
+                pipeline.is_node_gone = True
+            return pipeline.is_node_gone
+
+        while True:
+            is_read = pipeline.advance() == READ
+            if call.outcome is not None:
+                return
+            limit_s = max(0.0, pipeline.seconds_left(call))
+            if not await _wait_unless_gone(loop, descriptor, limit_s, is_gone, is_read=is_read):
+                pipeline.time_out(call)
+                return
 
     async def _exchange(self, exchange: Exchange, loop: object) -> Reply:
         origin, request = encode_request(exchange)
@@ -180,17 +252,13 @@ async def _run(steps: Steps[T], connected: socket.socket, limit_s: float, loop: 
         except StopIteration as end:
             result: T = end.value
             return result
-        if is_gone is None:
-            is_ready = await _wait(loop, descriptor, limit_s, is_read=is_read)
-        else:
-            is_ready = await _wait_unless_gone(loop, descriptor, limit_s, is_gone, is_read=is_read)
-        if not is_ready:
+        if not await _wait_unless_gone(loop, descriptor, limit_s, is_gone, is_read=is_read):
             raise TimeoutError
 
 
-async def _wait_unless_gone(
-    loop: object, descriptor: int, limit_s: float, is_gone: Callable[[], Awaitable[bool]], *, is_read: bool
-) -> bool:
+async def _wait_unless_gone(loop: object, descriptor: int, limit_s: float, is_gone: _Check, *, is_read: bool) -> bool:
+    if is_gone is None:
+        return await _wait(loop, descriptor, limit_s, is_read=is_read)
     deadline = time.monotonic() + limit_s
     while not await _wait(loop, descriptor, min(CHECK_INTERVAL_S, max(0.0, deadline - time.monotonic())), is_read=is_read):
         if time.monotonic() >= deadline or await is_gone():

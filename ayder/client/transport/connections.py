@@ -17,7 +17,7 @@ from typing import Any, Final, TypeAlias, TypeVar
 from urllib.parse import urlsplit
 
 from ayder.client.requests.plans import Broken, Reply
-from ayder.client.transport.http1 import ResponseParser
+from ayder.client.transport.http1 import Deliver, ResponseParser
 
 T = TypeVar("T")
 READ: Final = "read"
@@ -37,7 +37,7 @@ _RECEIVE_BYTES = 64 << 10
 
 
 class Connection:
-    """One HTTP/1.1 connection, with or without TLS. It carries one request at a time."""
+    """One HTTP/1.1 connection, with or without TLS. It carries one request, or one pipeline, at a time."""
 
     def __init__(self, origin: str, connected: socket.socket) -> None:
         connected.setblocking(False)
@@ -65,11 +65,11 @@ class Connection:
                 yield READ
                 self._receive_encrypted()
 
-    def exchange(self, method: str, request: bytes) -> Steps[Reply]:
+    def exchange(self, method: str, request: bytes, deliver: Deliver | None = None) -> Steps[Reply]:
         """Send an encoded request and return the response. Raises ``OSError`` or ``Broken``."""
         parser = self.parser
         tls = self._tls
-        parser.start(method)
+        parser.start(method, deliver)
         if tls is not None:
             unsent = memoryview(request)
             while unsent:
@@ -174,6 +174,13 @@ class ConnectionPool:
                 return connection
             connection.close()
         return None
+
+    def has_offer(self, origin: str) -> bool:
+        """Return whether the node has offered pipelining on the connection that ``acquire`` would try first."""
+        try:
+            return self._idle[origin][-1].parser.pipeline_depth > 1
+        except LookupError:
+            return False
 
     def release(self, connection: Connection) -> None:
         """Return a connection to the pool after a complete response, or close it if it cannot be kept."""

@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import re
+from collections.abc import Callable
 from functools import lru_cache
+from typing import TypeAlias
 from urllib.parse import urlsplit
 
 import httptools
@@ -15,16 +17,17 @@ _TOKEN = re.compile(r"[!#$%&'*+.^_`|~0-9A-Za-z-]+")
 _TARGET = re.compile(r"/[!-~]*")
 _METHODS_WITH_BODY = ("POST", "PUT", "PATCH")
 
+Deliver: TypeAlias = Callable[[Reply], bool]
+"""Is given each response to pipelined requests, and returns whether more are due."""
+
 
 def encode_request(exchange: Exchange) -> tuple[str, bytes]:
     """Return the origin (``scheme://host:port``) and the bytes of a request.
 
     Raises ``ValueError`` if the method, the path or a header is not valid in HTTP.
     """
-    url = exchange.url
     body = exchange.body
-    path_start = url.find("/", len("https://"))
-    origin, target = (url, "/") if path_start < 0 else (url[:path_start], url[path_start:])
+    origin, target = split_url(exchange.url)
     if not _TARGET.fullmatch(target):
         raise ValueError(f"the path {target!r} contains characters that must be percent-encoded")
     # Names are in lower case here, so that the caller's headers replace the defaults.
@@ -38,6 +41,12 @@ def encode_request(exchange: Exchange) -> tuple[str, bytes]:
             raise ValueError(f"the value of the header {name!r} contains a line break or a null character")
         lines[_checked_token(name).lower()] = f"{name}: {value}\r\n"
     return origin, f"{_checked_token(exchange.method)} {target} HTTP/1.1\r\n{''.join(lines.values())}\r\n".encode() + body
+
+
+def split_url(url: str) -> tuple[str, str]:
+    """Return the origin and the request target."""
+    path_start = url.find("/", len("https://"))
+    return (url, "/") if path_start < 0 else (url[:path_start], url[path_start:])
 
 
 @lru_cache(maxsize=256)
@@ -55,14 +64,23 @@ def _host_line(origin: str) -> str:
 
 
 class ResponseParser:
-    """Parses the responses of one connection, one at a time. The ``on_*`` methods are the callbacks of httptools."""
+    """Parses the responses of one connection. The ``on_*`` methods are the callbacks of httptools."""
 
     def __init__(self) -> None:
+        self._fields: dict[bytes, bytes] = {}
+        self.on_header = self._fields.__setitem__  # a method in Python would take most of the time of parsing
+        self._previous: tuple[dict[bytes, bytes], dict[str, str]] = ({}, {})
+        """The latest headers, raw and decoded. Those of the next response are usually the same."""
         self._parser = httptools.HttpResponseParser(self)
+        self.pipeline_depth = 0
+        """That of the latest response."""
+        self.partial_reads = 0
+        """How many reads have ended within a body."""
         self.start("GET")
 
-    def start(self, method: str) -> None:
-        """Prepare for the response to a request with this method."""
+    def start(self, method: str, deliver: Deliver | None = None) -> None:
+        """Prepare for the response to a request with this method. With ``deliver``, ``feed`` returns only the last response."""
+        self._deliver = deliver
         self.is_reusable = False
         """Whether the response is complete and the connection can carry another request."""
         self._is_head_request = method == "HEAD"
@@ -88,7 +106,9 @@ class ResponseParser:
                 raise Broken(f"the response is not valid HTTP: {error}") from None
         reply = self._reply
         self._reply = None
-        if reply is None and not self._status:
+        if reply is None and self._status:
+            self.partial_reads += 1
+        elif reply is None:
             self._head_bytes += len(data)
             if self._head_bytes > MAX_HEAD_BYTES:
                 raise Broken(f"the response headers exceed {MAX_HEAD_BYTES} bytes")
@@ -102,12 +122,13 @@ class ResponseParser:
 
     def on_message_begin(self) -> None:
         self.is_reusable = False  # in case this is an unsolicited second response
-        self._headers = {}
-
-    def on_header(self, name: bytes, value: bytes) -> None:
-        self._headers[name.decode("latin-1").lower()] = value.decode("latin-1")
+        self._fields.clear()
 
     def on_headers_complete(self) -> None:
+        if self._fields != self._previous[0]:
+            decoded = {name.decode("latin-1").lower(): value.decode("latin-1") for name, value in self._fields.items()}
+            self._previous = (self._fields.copy(), decoded)
+        self._headers = self._previous[1].copy()
         status = self._parser.get_status_code()
         if status >= 200 and not self._status:  # interim responses are skipped
             self._status = status
@@ -120,6 +141,12 @@ class ResponseParser:
 
     def on_message_complete(self) -> None:
         if self._status and self._reply is None:
-            self._reply = Reply(self._status, self._headers, b"".join(self._chunks))
+            reply = Reply(self._status, self._headers, b"".join(self._chunks))
             self._chunks = []
             self.is_reusable = self._parser.should_keep_alive()
+            if self._deliver is not None and self._deliver(reply) and self.is_reusable:
+                self._head_bytes = self._status = 0
+            else:
+                self._reply = reply
+                self._deliver = None
+                self.pipeline_depth = reply.pipeline_depth

@@ -115,7 +115,7 @@ def test_ctrl_c_during_parsing_is_not_turned_into_a_retry(monkeypatch: pytest.Mo
     def interrupted(*_: object) -> None:
         raise KeyboardInterrupt
 
-    monkeypatch.setattr(ResponseParser, "on_header", interrupted)
+    monkeypatch.setattr(ResponseParser, "on_headers_complete", interrupted)
     blocking = BlockingTransport(verify=True)
     with Server(OK) as server, pytest.raises(KeyboardInterrupt):
         blocking.exchange(exchange(server.port, body=b"END"))
