@@ -79,9 +79,10 @@ class Servers(NamedTuple):
 
         return self.ports[wait_for(leader, lambda: f"JetStream does not accept {subject}; last response: {response}", 30)]
 
-    def create_stream(self, name: str, subjects: str) -> int:
+    def create_stream(self, name: str, subjects: str, **options: object) -> int:
         """Create a stream with three replicas in files, and return its leader's port."""
-        return self.call(f"STREAM.CREATE.{name}", {"name": name, "subjects": [subjects], "storage": "file", "num_replicas": 3})
+        config = {"name": name, "subjects": [subjects], "storage": "file", "num_replicas": 3, **options}
+        return self.call(f"STREAM.CREATE.{name}", config)
 
 
 @contextmanager

@@ -34,12 +34,13 @@ class Program(NamedTuple):
     file: str
     mode: str = ""
 
-    def command(self, url: str, topic: str, group: str, seconds: float, max_jobs: int) -> list[str]:
+    def start(self) -> list[str]:
         if self.file.endswith(".py"):
-            start = [sys.executable, "-m", f"{jobs.PROGRAMS}.{self.file.removesuffix('.py')}"]
-        else:
-            start = ["node", str(_PROGRAMS / self.file)]
-        return [*start, self.mode, url, topic, group, str(seconds), str(max_jobs)]
+            return [sys.executable, "-m", f"{jobs.PROGRAMS}.{self.file.removesuffix('.py')}"]
+        return ["node", str(_PROGRAMS / self.file)]
+
+    def command(self, url: str, topic: str, group: str, seconds: float, max_jobs: int) -> list[str]:
+        return [*self.start(), self.mode, url, topic, group, str(seconds), str(max_jobs)]
 
 
 class Case(NamedTuple):
@@ -153,17 +154,25 @@ class Nats:
 
 
 @contextmanager
-def systems(root: Path, backlog: int) -> Iterator[tuple[Release, Release, Nats]]:
-    """Start clusters of this tree, of ``BASELINE`` and of NATS, and send each at least ``backlog`` records."""
-    generator = pipeline.build(root)
+def releases(root: Path) -> Iterator[tuple[Release, Release]]:
+    """Start clusters of this tree and of ``BASELINE``."""
     with ExitStack() as stack:
         source = stack.enter_context(checkout(root, PREVIOUS_RELEASE))
-        (source / "package.json").write_text(json.dumps({"type": "module"}))
+        manifest = subprocess.check_output(["git", "show", f"{PREVIOUS_RELEASE}:package.json"], cwd=REPOSITORY)
+        (source / "package.json").write_bytes(manifest)
         subprocess.run([sys.executable, "-m", "compileall", "-q", "-j0", source], check=True)
         ours = Release(REPOSITORY, stack.enter_context(cluster(root)))
         with running(source):
             baseline = Release(source, stack.enter_context(cluster(root)))
-        peer = Nats(stack.enter_context(nats.cluster(root)))
+        yield ours, baseline
+
+
+@contextmanager
+def systems(root: Path, backlog: int) -> Iterator[tuple[Release, Release, Nats]]:
+    """Start the ``releases`` and a cluster of NATS, and send each at least ``backlog`` records."""
+    generator = pipeline.build(root)
+    with releases(root) as (ours, baseline), nats.cluster(root) as servers:
+        peer = Nats(servers)
         for system in (ours, baseline, peer):
             system.fill(generator, backlog)
         yield ours, baseline, peer

@@ -17,6 +17,7 @@ import anyio
 from ayder.client import Client
 from bench import (
     baselines,
+    calls,
     chart,
     cli_costs,
     client,
@@ -188,6 +189,20 @@ def client_times(scale: Scale, ours: real_clients.Release, baseline: real_client
         (ours_us,), (baseline_us,) = in_turns(scale.rounds(3), loads).values()
         rows.append((f"CPU for a record: {case.label}", us(ours_us), f"{ours_us / baseline_us:.2f}"))
     return table(("Measurement", "Time", f"÷ {real_clients.BASELINE}"), rows)
+
+
+def concurrent_calls(scale: Scale) -> Section:
+    others = (real_clients.BASELINE, three_nodes.NATS_DEFAULT, three_nodes.NATS_SYNCED)
+    rows = []
+    with calls.systems(scale.root) as loads:
+        for case in (*calls.CASES, calls.LIVE):
+            seconds = scale.seconds(2 if case is calls.LIVE else 0.8)
+            found = in_turns(scale.rounds(5), {system: partial(load, case, seconds) for system, load in loads.items()})
+            ours, client_us, leader_us = found[three_nodes.AYDER]
+            shown = ms(ours) if case is calls.LIVE else f"{figure(ours)}/s"
+            ratios = [f"{ours / found[system][0]:.2f}" for system in others]
+            rows.append((case.label, case.tasks, shown, *ratios, us(client_us), us(leader_us)))
+    return Section(table(("Call", "At once", "ayder", *(f"÷ {system}" for system in others), "Client's CPU", "Leader's"), rows))
 
 
 def workers_and_readers(scale: Scale) -> Section:
@@ -926,6 +941,7 @@ def large_operations(scale: Scale) -> Section:
 SECTIONS: dict[str, Callable[[Scale], Section]] = {
     one.__name__: one
     for one in (
+        concurrent_calls,
         clients,
         key_reads,
         key_index,
