@@ -13,7 +13,7 @@ from ayder.client.errors import AyderError, Conflict, OutcomeUnknown, Unavailabl
 from ayder.client.records import Data, as_bytes, milliseconds_of, seconds_of
 from ayder.client.requests.plans import Plan, Reply
 from ayder.client.requests.retry_policy import Call, RetryPolicy, json_of
-from ayder.client.typed.values import JsonValue
+from ayder.client.typed.json_value import JsonValue
 
 PAGE = 500
 T = TypeVar("T")

@@ -12,17 +12,17 @@ _PRECISION_BITS: Final = 24
 
 def shortest_decimal(value: float) -> float:
     """Return the shortest decimal that rounds to the same single-precision value: 0.1, not 0.10000000149011612."""
-    single = _single(value)
-    if not math.isfinite(single):
+    rounded = single(value)
+    if not math.isfinite(rounded):
         return value
     for digits in range(6, 9):  # ``g`` drops trailing zeros, so 6 covers shorter numbers too, and 9 is always enough
-        short = float(f"{single:.{digits}g}")
-        if _single(short) == single:
+        short = float(f"{rounded:.{digits}g}")
+        if single(short) == rounded:
             return short
-    return float(f"{single:.9g}")
+    return float(f"{rounded:.9g}")
 
 
-def _single(value: float) -> float:
+def single(value: float) -> float:
     """Round to single precision, returning infinity on overflow."""
     try:
         rounded: float = _SINGLE.unpack(_SINGLE.pack(value))[0]

@@ -70,8 +70,12 @@ def with_input_names(text: bytes, model: Any) -> bytes | None:
         parsed = json.loads(text, parse_float=msgspec.Raw, parse_constant=msgspec.Raw)
     except ValueError:
         return None  # pydantic will report it
-    renamed = _Renamer().rename(parsed, model.__pydantic_core_schema__, {})
+    renamed = parsed_with_input_names(parsed, model)
     return None if renamed == parsed else msgspec.json.encode(renamed)
+
+
+def parsed_with_input_names(parsed: Any, model: Any) -> Any:
+    return _Renamer().rename(parsed, model.__pydantic_core_schema__, {}) if _may_need_renaming(model) else parsed
 
 
 @lru_cache(maxsize=256)

@@ -2,6 +2,7 @@
 
 Such types are recognised by their attributes, so neither attrs nor pydantic is imported.
 ``checks.py`` checks an instance before it is sent, and ``model_aliases.py`` lets a model read its own aliases.
+``value_types.py`` reads the values of a topic that has a schema.
 """
 
 from __future__ import annotations
@@ -12,48 +13,17 @@ from collections import abc
 from contextlib import suppress
 from datetime import date, time, timedelta
 from enum import Enum
-from functools import lru_cache
+from functools import lru_cache, partial
 from types import UnionType
-from typing import Annotated, Any, TypeVar, Union, get_args, get_origin, get_type_hints, overload
+from typing import Annotated, Any, Union, get_args, get_origin, get_type_hints
 
 from ayder.client.typed.long_numbers import may_have_long_fraction, with_exact_decimals
 
-T = TypeVar("T")
 
-
-class JsonValue:
-    """Provides ``text`` and ``json()`` for a class that has a ``value`` in bytes."""
+class Stored:
+    """The base class of records, jobs and KV entries. They have fields, but are not values to send."""
 
     __slots__ = ()
-
-    @property
-    def text(self: Any) -> str:
-        """The value decoded as UTF-8. Raises ``UnicodeDecodeError`` if it is not valid."""
-        value: bytes = self.value
-        return value.decode()
-
-    @overload
-    def json(self, into: type[T]) -> T: ...
-    @overload
-    def json(self, into: object = None) -> Any: ...
-    def json(self: Any, into: object = None) -> Any:
-        """Return the value parsed as JSON.
-
-        Args:
-            into: The type to convert it to, such as a dataclass, an attrs class, an enum, a pydantic model,
-                ``list[Order]`` or ``Mail | Text``.
-
-        Raises:
-            ValueError: The value is not valid JSON, does not match the type, or matches several classes of a union equally.
-        """
-        try:
-            return json.loads(self.value) if into is None else decode(self.value, into)
-        except ValueError as error:
-            self._explain(error)
-            raise
-
-    def _explain(self, error: ValueError) -> None:
-        """Add to ``error`` what a subclass knows about why its value cannot be parsed."""
 
 
 def is_model(kind: Any) -> bool:
@@ -109,7 +79,7 @@ def to_plain(value: Any, on_model: abc.Callable[[Any, Any], None] = lambda _mode
         return {to_plain(key, on_model): to_plain(item, on_model) for key, item in value.items()}
     if isinstance(value, list | tuple):
         return [to_plain(item, on_model) for item in value]
-    if isinstance(value, JsonValue):
+    if isinstance(value, Stored):
         raise TypeError(f"a {kind.__name__} is not JSON serializable: send its .value")
 
     if is_model(kind):
@@ -131,25 +101,72 @@ def to_plain(value: Any, on_model: abc.Callable[[Any, Any], None] = lambda _mode
 # -- reading ------------------------------------------------------------------------------------------------------
 def decode(value: bytes, into: Any) -> Any:
     """Convert JSON to the type ``into``. Raises ``ValueError``."""
+    return cached_for(decoder_for, into)(value)
+
+
+def cached_for(build: abc.Callable[..., Any], into: Any, *arguments: object) -> Any:
+    """Return ``build(into, *arguments)``, which is called only once for each type."""
+    # ``int | float`` equals ``float | int``, but the order decides between members that match equally.
+    try:
+        return _cached(build, into, () if isinstance(into, type) else get_args(into), *arguments)
+    except TypeError:  # its metadata cannot be hashed
+        return build(into, *arguments)
+
+
+@lru_cache(maxsize=1024)
+def _cached(build: abc.Callable[..., Any], into: Any, _order: object, *arguments: object) -> Any:
+    return build(into, *arguments)
+
+
+def decoder_for(into: Any) -> abc.Callable[[bytes], Any]:
+    """Return a function that converts JSON to the type ``into``, or raises ``ValueError``."""
     import msgspec  # noqa: PLC0415 - only typed values need it, and start-up time matters
+
+    read: abc.Callable[[bytes], Any] = partial(_decode_any, into=into)
+    if isinstance(into, type) and is_model(into):
+        read = partial(_decode_model, model=into)
+    else:
+        with suppress(Exception):  # ``_decode_any`` then finds another way, or reports it
+            if not models_in(into) and not (isinstance(into, type) and issubclass(into, Enum)):
+                read = partial(_decode_with, msgspec.json.Decoder(into, dec_hook=decode_nested_model).decode, into)
+
+    def decode_or_explain(value: bytes) -> Any:
+        try:
+            return read(value)
+        except Exception as error:  # a validator may raise anything
+            raise as_value_error(error, into) from error.__cause__
+
+    return decode_or_explain
+
+
+def as_value_error(error: Exception, into: Any) -> ValueError:
+    import msgspec  # noqa: PLC0415
+
+    if isinstance(error, ValueError) and not isinstance(error, msgspec.DecodeError):
+        return error
+    return ValueError(f"the value cannot be read as {getattr(into, '__name__', into)}: {error}")
+
+
+def _decode_with(decode_all: abc.Callable[[bytes], Any], into: Any, value: bytes) -> Any:
+    try:
+        return decode_all(value)
+    except (TypeError, KeyError):
+        return _decode_parts(value, into)
+
+
+def _decode_any(value: bytes, into: Any) -> Any:
+    import msgspec  # noqa: PLC0415
 
     if isinstance(into, type) and issubclass(into, Enum) and issubclass(into, str):
         with suppress(ValueError):  # a string enum is stored as plain text, without JSON quotes
             return into(value.decode())
-    try:
-        if isinstance(into, type) and is_model(into):
-            return _decode_model(value, into)
-        with suppress(TypeError, ValueError):  # a record with the fields' own names is left to msgspec
-            loses_digits = _models_in(into) and may_have_long_fraction(value)  # msgspec hands floats to a nested model
-            if loses_digits or _contains_aliased_dataclass(into):
-                return _decode_parts(value, into)
-        with suppress(TypeError, KeyError):  # msgspec supports neither a union of classes nor a field without a type
-            return msgspec.json.decode(value, type=into, dec_hook=_decode_nested_model)
-        return _decode_parts(value, into)
-    except Exception as error:  # a validator may raise anything
-        if isinstance(error, ValueError) and not isinstance(error, msgspec.DecodeError):
-            raise
-        raise ValueError(f"the value cannot be read as {getattr(into, '__name__', into)}: {error}") from None
+    with suppress(TypeError, ValueError):  # a record with the fields' own names is left to msgspec
+        loses_digits = models_in(into) and may_have_long_fraction(value)  # msgspec hands floats to a nested model
+        if loses_digits or _contains_aliased_dataclass(into):
+            return _decode_parts(value, into)
+    with suppress(TypeError, KeyError):  # msgspec supports neither a union of classes nor a field without a type
+        return msgspec.json.decode(value, type=into, dec_hook=decode_nested_model)
+    return _decode_parts(value, into)
 
 
 def _decode_model(value: bytes, model: Any) -> Any:
@@ -171,7 +188,7 @@ def _validated(value: bytes, model: Any) -> Any:
         return validate(value)
 
 
-def _decode_nested_model(kind: type, parsed: object) -> object:
+def decode_nested_model(kind: type, parsed: object) -> object:
     if kind is object:
         return parsed
     if not is_model(kind):
@@ -184,11 +201,11 @@ def _contains_aliased_dataclass(into: Any) -> bool:
     """Return whether a type contains a pydantic dataclass with aliases, which msgspec would read as an ordinary dataclass."""
     from ayder.client.typed.model_aliases import has_aliases  # noqa: PLC0415
 
-    return any(declared_fields(model) and has_aliases(model) for model in _models_in(into))
+    return any(declared_fields(model) and has_aliases(model) for model in models_in(into))
 
 
 @lru_cache(maxsize=256)
-def _models_in(into: Any) -> list[Any]:
+def models_in(into: Any) -> list[Any]:
     """Return the outermost pydantic classes in a type."""
     kinds = [into]
     for kind in kinds:  # the list grows

@@ -2,13 +2,14 @@
 
 from __future__ import annotations
 
-from typing import Annotated, NotRequired, TypedDict
+from typing import Annotated, Any, NotRequired, TypedDict
 
 from ayder.http.api.fields import Ok
 
 
 class DecodedValue(TypedDict, total=False):
     json: Annotated[str, "The decoded value, as JSON text"]
+    branches: Annotated[Any, "The branches of its Avro unions, as in an export with metadata"]
     error: Annotated[str, "Why the value cannot be decoded"]
 
 

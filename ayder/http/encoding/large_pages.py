@@ -99,7 +99,7 @@ def _has_many_escapes(slices: list[Slice]) -> bool:
 async def render_in_thread(slices: list[Slice], content_type: bytes, *, b64: bool, fields: bytes = b"") -> bytes:
     """Encode a non-empty page in a worker thread, with the same result as ``pages.render``."""
     if content_type == BINARY:
-        return await join_frames(slices)
+        return await join_frames(slices, fields)
     if content_type == NDJSON:
         return await join_messages(slices, b"", repeat(b"}\n"), b64=b64)
     count = sum([piece.last - piece.first for piece in slices])

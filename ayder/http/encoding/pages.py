@@ -34,7 +34,7 @@ from ayder.model.runs import HEADERS, KEYS, TIMESTAMPS, decode_text_headers
 NDJSON = b"application/x-ndjson"
 BINARY = b"application/octet-stream"
 NAMED_FRAMES = b"application/vnd.ayder.frames"
-"""The binary page of several topics. A line of JSON, which names the topic of each frame, precedes the frames."""
+"""A binary page whose frames follow a line of JSON, with the topic of each if there are several, and their value types."""
 
 _FRAME = struct.Struct("<IIQqIBBHIII")
 _FRAGMENT_RECORDS = 100
@@ -69,10 +69,11 @@ _encoder = msgspec.json.Encoder()
 def render(parts: Sequence[Page], content_type: bytes, *, b64: bool, fields: bytes = b"") -> bytes:
     """Return the response body for the records in ``parts``.
 
-    For JSON, ``fields`` is the text that follows the ``messages`` array, including the closing brace.
+    For JSON, ``fields`` is the text that follows the ``messages`` array, including the closing brace. It precedes the
+    frames of a binary page.
     """
     if content_type == BINARY:
-        return b"".join(binary_parts([piece for part in parts for piece in part.slices]))
+        return b"".join([fields, *binary_parts([piece for part in parts for piece in part.slices])])
     if content_type == NDJSON:
         return b"".join([render_ndjson(part, b64=b64) for part in parts])
     if len(parts) != 1:

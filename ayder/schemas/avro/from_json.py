@@ -1,8 +1,9 @@
 """Converts Avro JSON or plain JSON to *base values*: the Python values that fastavro returns for the same data in binary.
 
 ``bytes`` and ``fixed`` become ``bytes``. A union value is written as ``null``, as ``{"branch": value}``, or as the bare
-value, which takes the first branch that keeps it unchanged. See the Avro specification 1.12, "JSON Encoding". Plain JSON differs
-only in bytes and logical types (``plain_values.py``). A schema's defaults are always Avro JSON.
+value. A new bare value must fit only one branch, or only numbers; a stored one takes the first branch that keeps it unchanged.
+See the Avro specification 1.12, "JSON Encoding". Plain JSON differs only in bytes and logical types (``plain_values.py``).
+A schema's defaults are always Avro JSON.
 
 A ``JsonReader`` compiles its schema once, into a ``Read`` function for each type. The function for a record calls those for its
 fields, and so on. They run on the event loop, so they count their work and fail at a limit.
@@ -20,9 +21,9 @@ from collections.abc import Callable, Sequence
 from decimal import Decimal
 from typing import Any, Final, NamedTuple
 
-from ayder.schemas.avro.encoder import AMBIGUOUS_NAME
-from ayder.schemas.avro.logical_types import is_decimal, logical_type
-from ayder.schemas.avro.names import branch_name, kind_of, unqualified
+from ayder.schemas.avro.encoder import AMBIGUOUS_NAME, ambiguous_branches
+from ayder.schemas.avro.logical_types import is_decimal, is_number, logical_type
+from ayder.schemas.avro.names import branch_name, definitions, kind_of, resolved, unqualified
 from ayder.schemas.avro.plain_values import READS_AS_NUMBER, decodes_to, may_be_text, parser_for, stored_default
 from ayder.schemas.decoding import Encoding
 from ayder.schemas.errors import (
@@ -35,6 +36,7 @@ from ayder.schemas.errors import (
     json_of,
     scaled_limit,
 )
+from ayder.schemas.single_precision import single
 
 Path = str | tuple["Path", str | int]
 """The location of a JSON value: a root name, or a parent path with a field name or index.
@@ -60,6 +62,14 @@ _MAY_BE_TEXT: Final = (
 )
 _TOO_MANY_DEFAULTS: Final = f"more than {MAX_NODES} fields are missing, which is too many to fill with defaults"
 _NOT_FINITE: Final = {"NaN": math.nan, "Infinity": math.inf, "-Infinity": -math.inf}
+_JSON_TYPES: Final[dict[str, tuple[type, ...]]] = {
+    **dict.fromkeys(("null", "boolean", "array"), ()),
+    **dict.fromkeys(("record", "map", "duration"), (dict,)),
+    **dict.fromkeys(("string", "bytes", "fixed", "enum", "uuid"), (str,)),
+    **dict.fromkeys(("int", "long"), (int,)),
+    **dict.fromkeys(("float", "double", "decimal"), (str, int, float, Decimal)),
+}
+"""The JSON values that a type may share with another branch. Dates and times are strings or integers."""
 
 
 class _Mismatch(Exception):
@@ -91,6 +101,18 @@ class _NoBranch(NamedTuple):
     advice: str
 
 
+class _Rival(NamedTuple):
+    """A branch of a union that may take the same bare value as another."""
+
+    name: str
+    read: Read
+    is_number: bool
+
+
+def _is_ambiguous(rivals: list[_Rival]) -> bool:
+    return len(rivals) > 1 and not all(rival.is_number for rival in rivals)
+
+
 class _Cost(NamedTuple):
     """The cost of reading one field's default: how many other defaults it uses, and how many items and union branches."""
 
@@ -109,6 +131,7 @@ class JsonReader:
         apply_defaults: bool,
         strict: bool = True,
         encoding: Encoding = "avro-json",
+        is_new_value: bool = False,
     ) -> None:
         """Build a reader for ``schema``.
 
@@ -121,6 +144,8 @@ class JsonReader:
         A record is added only after its fields are compiled. None of them can refer to it: validation rejects recursive types.
         """
         self._tag = tag
+        self._is_new_value = is_new_value
+        self._definitions = definitions(schema)
         self._is_plain = encoding == "plain-json"
         self._notes_text = encoding == "json"
         self._needs_exact_numbers = False
@@ -227,6 +252,8 @@ class JsonReader:
             if type(value) is int and value in exact_integers:
                 return float(value)
             number = value if type(value) is float else _floating(value, path)
+            if self._is_new_value and not (is_double or self._is_in_default) and math.isinf(single(number)) > math.isinf(number):
+                raise _Mismatch("the number is out of range for the type float", path)
             if self._open_choices and not decodes_to(kind, value, value):
                 self._changed += 1
             return number
@@ -387,6 +414,7 @@ class JsonReader:
         value_reads = [read for branch, read in zip(branches, reads, strict=True) if branch_name(branch) != "null"]
         read_null = by_name.get("null") if len(value_reads) < len(reads) else None
         first_fitting = self._best_fitting if len(value_reads) > 1 else self._first_fitting
+        rivals = self._rivals(branches, reads) if self._is_new_value else {}
 
         def read_branch(value: Any, path: Path) -> Any:
             if value is None and read_null is not None:
@@ -410,9 +438,27 @@ class JsonReader:
                 result = first_fitting(value_reads, value, path)
             if type(result) is _NoBranch:
                 raise _Mismatch(f"{_described_type(value)} matches no branch of the union", path, result.advice)
+            if type(value) in rivals and not self._is_in_default:
+                self._require_one_branch(rivals[type(value)], value, path)
             return result
 
         return read_branch
+
+    def _rivals(self, branches: list[Any], reads: list[Read]) -> dict[type, list[_Rival]]:
+        """Return the branches that may take a bare value, for each type of JSON value that could fit several."""
+        by_type: dict[type, list[_Rival]] = {}
+        for branch, read in zip(branches, reads, strict=True):
+            schema = resolved(branch, self._definitions)
+            holds_number = is_number(schema) and (self._is_plain or not is_decimal(schema))
+            logical = logical_type(schema)
+            for json_type in _JSON_TYPES.get(logical.kind if logical and self._is_plain else kind_of(schema), (str, int)):
+                by_type.setdefault(json_type, []).append(_Rival(branch_name(branch), read, holds_number))
+        return {json_type: rivals for json_type, rivals in by_type.items() if _is_ambiguous(rivals)}
+
+    def _require_one_branch(self, rivals: list[_Rival], value: Any, path: Path) -> None:
+        fitting = [rival for rival in rivals if type(self._first_fitting([rival.read], value, path)) is not _NoBranch]
+        if _is_ambiguous(fitting):  # not a ``_Mismatch``, after which an outer union would try its other branches
+            raise Undecodable(ambiguous_branches([rival.name for rival in fitting]), path_text(path))
 
     def _first_fitting(self, reads: Sequence[Read], value: Any, path: Path) -> Any:
         """Read a union's bare value with the first branch that accepts it, or return ``_NoBranch``."""

@@ -41,6 +41,7 @@ from ayder.schemas.protobuf.descriptors import (
 )
 from ayder.schemas.protobuf.exact_integers import exact_json, may_be_rounded
 from ayder.schemas.protobuf.field_aliases import FieldAliases
+from ayder.schemas.protobuf.new_values import check_message
 from ayder.schemas.protobuf.values import BASE_MAX_DEFAULTS, Converter, PlainMessages
 
 _MAX_JSON_MESSAGES: Final = 101
@@ -143,6 +144,7 @@ class ProtobufCodec:
         self._framed = framing == "confluent"
         self._json = encoding != "binary"
         self._ignore_unknown_fields = options.unknown_fields
+        self._is_new_value = options.is_new_value
         self._marks_unknown_fields = options.marks_unknown_fields and not self._json
         """Whether to return a ``PartialMessage`` if a payload has fields that the schema lacks."""
 
@@ -156,6 +158,11 @@ class ProtobufCodec:
         """The message class for payloads whose header does not select one."""
         self._class_by_indexes: dict[tuple[int, ...], type[message.Message]] = {}
         """The message class for each list of message indexes that has occurred."""
+        self._classes_as_written: dict[str, type[message.Message]] = {}
+        """The classes that parse JSON whose fields had other names when it was written."""
+        if options.written_names and self._json:
+            written = files_of(options.written_names)
+            self._classes_as_written = message_classes(pool_of(written).FindFileByName(written[-1].name))
 
         self._aliases = FieldAliases(field_aliases or {})
         # ``needs_default`` names the fields to fill in when proto3 omits them. It may use an alias, so add the real name too.
@@ -177,7 +184,11 @@ class ProtobufCodec:
         value = message_class()
         self._plain.begin_payload(len(payload))  # the converters limit how many values one payload may produce
         try:
-            if self._json:
+            if self._classes_as_written:
+                as_written = self._classes_as_written[value.DESCRIPTOR.full_name]()
+                self._parse_json(payload, as_written)
+                value.ParseFromString(as_written.SerializePartialToString())
+            elif self._json:
                 self._parse_json(payload, value)
             elif len(payload) > self._limits.binary_bytes:
                 raise OverLimit(
@@ -276,12 +287,15 @@ class ProtobufCodec:
             value.Clear()
             fields = json.loads(payload, parse_float=_quote_max_float, parse_constant=msgspec.Raw)
             self._parse_with_library(msgspec.json.encode(fields), value)
+        if self._is_new_value:
+            check_message(value.DESCRIPTOR, json.loads(payload))
 
     def _parse_with_library(self, payload: bytes, value: message.Message) -> None:
+        pool: Any = value.DESCRIPTOR.file.pool
         if may_be_rounded(payload):
-            json_format.ParseDict(exact_json(payload), value, self._ignore_unknown_fields, self._pool, _MAX_JSON_MESSAGES)
+            json_format.ParseDict(exact_json(payload), value, self._ignore_unknown_fields, pool, _MAX_JSON_MESSAGES)
         else:
-            json_format.Parse(payload, value, self._ignore_unknown_fields, self._pool, _MAX_JSON_MESSAGES)
+            json_format.Parse(payload, value, self._ignore_unknown_fields, pool, _MAX_JSON_MESSAGES)
 
     def _message_type_named(self, name: str | None) -> descriptor.Descriptor:
         """Return the named message type, or the schema's only one if ``name`` is ``None``. May raise ``SchemaRefused``."""

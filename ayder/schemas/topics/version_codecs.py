@@ -11,7 +11,7 @@ Row  Writer                                                            Schema of
 ===  ================================================================  ============================================
 1    ``order`` 2                                                       the reader
 2    ``order`` 3, if the query is continuous or 2 cannot read 3        version 3, with the field names of version 2
-3    ``order`` 1 in Protobuf's JSON, when following the topic          the writer
+3    ``order`` 1 in Protobuf's JSON, when following the topic          version 1, with the field names of version 2
 4    any ``order``, or another Avro schema that the reader can read    the reader
 5    any other schema, when following the topic                        the writer
 6    no codec could be built above, and values may fall back           the writer
@@ -148,12 +148,15 @@ class VersionCodecs:
 
         if is_newer(writer, than=reader) and (self.is_continuous or not await _can_read(reader, writer)):
             with suppress(SpecRefused):  # the reader's names collide with new ones, or the schema has become too large
-                return await build(result=await _under_readers_names(reader, writer, decode))  # row 2
+                return await build(result=await _under_readers_names(reader, writer))  # row 2
             return await build(result=writer.content)  # row 2, without the renaming
 
         with suppress(SpecRefused):  # no codec can be built for this pair of schemas
             if follows_topic and is_newer(reader, than=writer) and has_names_in_values(decode):
-                return await build(result=writer.content)  # row 3: the reader would not recognise a field that it has renamed
+                with suppress(SpecRefused):  # the reader has given a field the name of one that it has removed
+                    if await _can_read(reader, writer):  # or else a number may belong to another field now
+                        return await build(result=await _under_readers_names(reader, writer, restores_removed=False))  # row 3
+                return await build(result=writer.content)  # row 3, without the renaming
             if await _resolves(reader, writer, decode):
                 return await build(result=reader.content)  # row 4
             if follows_topic:
@@ -170,6 +173,8 @@ class VersionCodecs:
         decode = structs.replace(decode, type=result.type, writer_schema_text=None)
         if needs_writer(decode) and result != writer.content:
             decode = structs.replace(decode, writer_schema_text=writer.content.text)
+        if has_names_in_values(decode) and result.text == writer.content.text and result != writer.content:
+            options = attrs.evolve(options, written_names=writer.content.compiled)
         # ``result`` may not be a registered version, so it borrows the writer's name and id.
         result_version = attrs.evolve(writer, content=result)
         schemas = _WithReader(self.schemas, result_version)
@@ -224,12 +229,12 @@ async def _can_read(reader: Registered, writer: Registered) -> bool:
     return not await run_schema_work(find_reasons, reader.content.text, writer.content.text)
 
 
-async def _under_readers_names(reader: Registered, newer: Registered, decode: Decode) -> SchemaContent:
-    """Return the newer version with its renames undone, if possible, so that a query's field paths keep their meaning."""
-    is_protobuf_json = newer.content.type == "proto" and decode.has_json_encoding  # its values contain the new names
-    if is_protobuf_json or not is_same_schema(newer, reader):
-        return newer.content
-    return await run_schema_work(partial(with_names_of, reader.content, newer.content), reader.content.text, newer.content.text)
+async def _under_readers_names(reader: Registered, writer: Registered, *, restores_removed: bool = True) -> SchemaContent:
+    """Return the writer's version with the reader's names, if possible, so that a query's field paths keep their meaning."""
+    if not is_same_schema(writer, reader):
+        return writer.content
+    rename = partial(with_names_of, reader.content, writer.content, restores_removed=restores_removed)
+    return await run_schema_work(rename, reader.content.text, writer.content.text)
 
 
 @attrs.frozen

@@ -27,7 +27,6 @@ from ayder.schemas.decoding import INT64_MAX, Decode
 from ayder.schemas.errors import SchemaRefused
 from ayder.schemas.registry import SchemaRegistry
 from ayder.schemas.registry_codecs import codec_of
-from ayder.schemas.topics.version_codecs import has_names_in_values
 from ayder.schemas.versions.field_paths import Path, fields_lost, type_at
 from ayder.schemas.versions.field_types import FieldType, type_of
 from ayder.schemas.versions.history import EndedSetting, SchemaHistory
@@ -79,8 +78,7 @@ class _Comparison:
         """Return the type of the fields that a version's values hold, under the names that the query gives them."""
         content = version.content
         # A query that names its schema still reads a renamed field under the old name, so such a field is not missing.
-        # The exception is Protobuf's JSON encoding, whose values have neither field numbers nor aliases to match by.
-        reads_old_names = self.decode.schema is not None and not has_names_in_values(self.decode)
+        reads_old_names = self.decode.schema is not None
         is_later_version = version.id != self.first.id
         has_same_format = content.type == self.first.content.type
         if reads_old_names and is_later_version and has_same_format:

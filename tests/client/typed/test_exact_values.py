@@ -156,7 +156,7 @@ def test_bytes_stay_text_in_other_topics_which_are_looked_up_once(client, settin
     topic = topic_with(client, *setting)
     topic.send(Text(blob=b"abcd"))
     with monkeypatch.context() as patch:
-        patch.delattr("ayder.client.operations.base64_topics._takes_base64")
+        patch.delattr("ayder.client.operations.bytes_check._takes_base64")
         topic.send(Text(blob=b"abcd"))
     assert [(record.text, record.json(Text).blob) for record in topic.read()] == [('{"blob":"abcd"}', b"abcd")] * 2
 

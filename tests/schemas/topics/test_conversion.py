@@ -122,9 +122,12 @@ def test_input_is_plain_even_if_it_is_valid_avro_json(given, encoding):
 
 @pytest.mark.parametrize("given", GIVEN.values())
 @pytest.mark.parametrize("encoding", ENCODINGS)
-def test_a_union_keeps_text_as_text_if_it_can(given, encoding):
+def test_a_value_that_fits_two_branches_must_name_one(given, encoding):
     kind = [MONEY, "string"]
-    assert read(kind, converter_for(kind, given, encoding).convert(b'{"v":"12.50"}'), encoding) == "12.50"
+    converter = converter_for(kind, given, encoding)
+    with pytest.raises(Undecodable, match="fits both bytes and string"):
+        converter.convert(b'{"v":"12.50"}')
+    assert read(kind, converter.convert_and_validate(b'{"v":{"string":"12.50"}}'), encoding) == "12.50"
 
 
 @pytest.mark.parametrize("encoding", ENCODINGS)

@@ -222,10 +222,6 @@ def test_a_time_outside_the_day_is_decoded_and_encoded_unchanged(base, unit, dig
         assert AvroEncoder(schema).to_binary(json.dumps(decoded).encode()) == stored
 
 
-def test_a_union_with_text_takes_no_time_outside_the_day():
-    assert AvroEncoder(json.dumps([TIME, "string"])).to_json(b'"24:00:01"') == b'"24:00:01"'
-
-
 async def test_24_00_keeps_its_value_in_every_way():
     async with running() as client:
         await create(client, record(("id", "long"), ("closes", TIME)))

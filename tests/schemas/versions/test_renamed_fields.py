@@ -7,6 +7,7 @@ import pytest
 
 from tests.schemas.evolving_topic import create, exported, send
 from tests.schemas.orders import put as register
+from tests.streams.stream_requests import put, records, until_read
 from tests.support.in_process import running
 
 
@@ -54,11 +55,10 @@ async def test_a_version_is_accepted_only_if_every_stored_value_stays_in_its_fie
             is_new = version == 1 or generator.random() < 0.5
             name = f"n{version}" if is_new else generator.choice(names)
             aliases = [other for other in names if other != name]
-            if version > 1:  # the first rename, without an alias, is just a removed field and a new one
-                lost = generator.choice(aliases)
-                incomplete = number(name, *(alias for alias in aliases if alias != lost))
-                refusal = await register(client, "s", schema_with(incomplete, place, version), ok=409, **rule)
-                assert [reason for reason in refusal["reasons"] if f".{name}: " in reason and repr(lost) in reason]
+            lost = generator.choice(aliases)
+            incomplete = number(name, *(alias for alias in aliases if alias != lost))
+            refusal = await register(client, "s", schema_with(incomplete, place, version), ok=409, **rule)
+            assert [reason for reason in refusal["reasons"] if f".{name}: " in reason and repr(lost) in reason]
 
             await register(client, "s", schema_with(number(name, *aliases), place, version), **rule)
             names = [name, *aliases]
@@ -75,7 +75,8 @@ RENAMED = [record("Order", number("amount")), record("Order", number("cents", "a
     [
         ([number("cents", "amount"), number("amount")], None, 409),  # the new field would get the old one's values
         ([number("cents", "amount"), number("tax")], None, 200),
-        ([number("tax")], None, 200),
+        ([number("tax")], None, 409),
+        ([{"name": "note", "type": "string", "default": ""}], None, 200),
         ([number("cents")], "none", 200),
         ([number("cents")], "forward", 200),
     ],
@@ -85,3 +86,46 @@ async def test_which_other_versions_may_follow_a_rename(fields, compatibility, s
         for schema in RENAMED:
             await register(client, "s", json.dumps(schema))
         await register(client, "s", json.dumps(record("Order", *fields)), compatibility=compatibility, ok=status)
+
+
+@pytest.mark.parametrize("default", [{}, {"default": None}])
+@pytest.mark.parametrize("old_type", ["int", "long", ["null", "long"]])
+async def test_a_swap_is_refused_with_the_alias_and_takes_two_versions(old_type, default):
+    old = {"name": "amt", "type": old_type}
+    new = {"name": "amount", "type": ["null", "long"]}
+    async with running() as client:
+        await register(client, "s", json.dumps(record("Order", old)))
+        [reason] = (await register(client, "s", json.dumps(record("Order", new | default)), ok=409))["reasons"]
+        assert '"aliases": ["amt"]' in reason
+        await register(client, "s", json.dumps(record("Order")))
+        await register(client, "s", json.dumps(record("Order", new | {"default": None})))
+
+
+def message(field):
+    return f'syntax = "proto3"; message Order {{ {field}; }}'
+
+
+@pytest.mark.parametrize("framing", ["none", "confluent"])
+@pytest.mark.parametrize("json_name", ["unit_price", "unitPrice"])
+async def test_a_protobuf_field_in_json_is_renamed_with_json_name_and_keeps_its_values(json_name, framing):
+    async with running() as client:
+        await create(client, message("int32 unit_price = 1"), "proto", encoding="json", framing=framing)
+        await put(client, "q", {"source": {"topic": "t"}, "into": {"topic": "out"}})
+        await send(client, {"unit_price": 1})
+        await send(client, {"unitPrice": 2})
+        refusal = await register(client, "s", message("int32 price = 1"), kind="proto", ok=409)
+        assert '[json_name = "unitPrice"]' in refusal["reasons"][0]
+
+        await register(client, "s", message(f'int32 price = 1 [json_name = "{json_name}"]'), kind="proto")
+        await send(client, {"price": 4})
+        assert await exported(client) == [{"price": 1}, {"price": 2}, {"price": 4}]
+        assert (await client.post("/broker/query", {"query": "t select sum(price) as n"}))["aggregates"][0]["n"] == 7
+        await until_read(client, "q")
+        name = "unit_price" if framing == "none" else "unitPrice"
+        assert await records(client, "out") == [{name: 1}, {name: 2}, {name: 4}]
+
+
+async def test_a_protobuf_field_in_binary_is_renamed_freely():
+    async with running() as client:
+        await create(client, message("int32 unit_price = 1"), "proto")
+        await register(client, "s", message("int32 price = 1"), kind="proto")

@@ -44,7 +44,7 @@ async def test_random_histories_read_the_same_on_every_path(seed):
         await put(client, "q", SOLD)
         for number in range(20 if seed == 2 else 5):
             schema = {**schema, "fields": evolve(generator, schema["fields"], number)}
-            await put_while_pinned(client, "s", json.dumps(schema))
+            await put_while_pinned(client, "s", json.dumps(schema), compatibility="none")  # it may swap a field for another
             for _ in range(generator.randint(1, 4)):
                 value, data = {field["name"]: generator.randrange(3) for field in schema["fields"]}, io.BytesIO()
                 written.append((schema, value := {**value, "qty": len(written) + 1}))
@@ -223,7 +223,7 @@ async def test_an_accepted_version_that_changes_stored_values_gets_a_warning(ver
                 response = await register(client, "s", text, kind="proto", compatibility="none")
             else:
                 schema = {"type": "record", "name": "R", "fields": [{"name": "a", "type": "int", **version}]}
-                response = await register(client, "s", json.dumps(schema))
+                response = await register(client, "s", json.dumps(schema), compatibility="none")
             warnings += response.get("warnings", [])
     assert [expected in warning for warning in warnings] == ([True] if expected else []), warnings
 
@@ -237,9 +237,8 @@ async def test_a_version_that_misreads_an_old_producer_names_the_field(between):
     async with running() as client:
         await create(client, record(("id", "long"), ("email", "string")))
         for number in range(between):
-            await put_while_pinned(
-                client, "s", record(("id", "long"), ("a", "double", 0), ("b", "double", 0), (f"c{number}", "double", 0))
-            )
+            doubles = [(name, "double", 0) for name in ("a", "b", f"c{number}")]
+            await put_while_pinned(client, "s", record(("id", "long"), *doubles), compatibility="none")
         (warning,) = (await put_while_pinned(client, "s", NICKNAME))["warnings"]
         assert "values of version 1 can" in warning
         assert "(fields: 'nickname')" in warning
@@ -248,7 +247,7 @@ async def test_a_version_that_misreads_an_old_producer_names_the_field(between):
 async def test_moving_a_topic_to_a_version_that_misreads_its_producers_gets_a_warning():
     async with running() as client:
         for schema in (record(("id", "long"), ("email", "string")), NICKNAME):
-            await register(client, "s", schema)
+            await register(client, "s", schema, compatibility="none")
         await create(client, NICKNAME, version=1)
         response = await client.call("PUT", "/broker/topics/t/schema", {"name": "s", "encoding": "binary"}, ok=200)
         assert "(fields: 'nickname')" in response.json()["warnings"][0]

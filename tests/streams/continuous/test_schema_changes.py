@@ -206,7 +206,7 @@ async def register_many(client, count):
     values = []
     for index in range(count):
         amount = number("cents", "amount") if index == count - 1 else number("amount")
-        registered = await register(client, "s", sale(amount, number(f"extra{index}")))
+        registered = await register(client, "s", sale(amount, number(f"extra{index}")), compatibility="none")
         values.append(header_for(registered["id"]) + zigzag(index) + zigzag(1) + zigzag(0))
     return values
 
@@ -240,7 +240,7 @@ async def test_interleaved_versions_may_have_large_values(kind, encoding):
         await create(client, version("a"), kind, encoding=encoding, framing="confluent")
         await put(client, "q", {**COPY, "transform": {"left_fields": ["id", "text"]}})
         for extra, length in zip("abcd", (1, 1, LARGE_PAYLOAD_BYTES + 1, 1), strict=True):
-            await register(client, "s", version(extra), kind=kind)
+            await register(client, "s", version(extra), kind=kind, compatibility="none")
             rows.append({"id": len(rows) + 1, "text": extra * length})
             values.append(await send(client, rows[-1]))
         await send_all(client, values * 3)

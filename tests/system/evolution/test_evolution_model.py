@@ -36,6 +36,13 @@ class Record:
         return f"k{self.value['id'] % KEYS}"
 
 
+def swaps_a_field(version, previous):
+    """Return whether a version removes a field, and adds one that could hold its values."""
+    removed = {field.type for field in previous.fields if version.field(field.identity) is None}
+    added = {field.type for field in version.fields if previous.field(field.identity) is None}
+    return bool(added & (removed | ({"long"} if "int" in removed else set())))
+
+
 def names_field(warnings, name):
     return any(re.search(rf"\b{name}\b", warning) for warning in warnings)
 
@@ -97,7 +104,8 @@ class Model:
     def register(self, version):
         registration = {"type": self.language.type, "schema": self.language.text(version), "compatibility": "backward"}
         refusals = []
-        if self.language.type == "avro" and self.versions and drops_an_alias(version, self.versions[-1]):
+        previous = self.versions[-1] if self.versions and self.language.type == "avro" else version
+        if drops_an_alias(version, previous) or swaps_a_field(version, previous):
             with pytest.raises(Conflict, match="aliases") as refusal:
                 self.api("PUT", "/schemas/s", registration)
             refusals.append(str(refusal.value))

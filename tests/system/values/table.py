@@ -103,19 +103,13 @@ DIFFERENCES = (
         ("proto* retyped * bytes.high old",),
     ),
     Difference(
-        "Protobuf JSON whose field is renamed",
-        "Queries and joins, which miss the field; the warning comes at registration",
-        WARNING,
-        ("proto_json* renamed join * old", "proto_json_framed renamed query,continuous_query,typed_query * old"),
-    ),
-    Difference(
         "A record of another schema, or one that the current version cannot read",
         "`/encode`, or a pipeline or continuous query whose output has the current version",
         ERROR,
         (
             "* other_language encode,typed_* * old",
-            "proto_json* field_removed,renamed,retyped encode,typed_* * old",
-            "proto_json field_removed,renamed typed_query * new",  # the query has failed before it reads them
+            "proto_json* field_removed,retyped encode,typed_* * old",
+            "proto_json field_removed typed_query * new",  # the query has failed before it reads them
             "avro*,proto_binary_framed retyped typed_query * old",
             "avro* retyped encode,typed_pipeline bytes.all old",
             "avro* incompatible encode,typed_pipeline * old",

@@ -10,23 +10,19 @@ import dataclasses
 import json
 import shutil
 import subprocess
-import urllib.error
-import urllib.request
 from datetime import datetime
 from decimal import Decimal
 from functools import partial
 from itertools import count
-from urllib.parse import urlsplit
 
 import pytest
 
 from ayder.client import Client, Invalid
 from tests.http.webhooks.hooks import URL_SECRET, secret_file
 from tests.support.server import Server
-from tests.support.sqs import signed_headers
 from tests.support.undecided_json import command_with_undecided_topics
 from tests.support.waiting import HANG_S, wait_for
-from tests.system.values.ways import run_cli
+from tests.system.values.ways import call_sqs, run_cli
 
 pytestmark = pytest.mark.slow
 
@@ -137,15 +133,6 @@ def one_by_one(send):
                 send(topic, text)
 
     return send_all
-
-
-def call_sqs(topic, operation, **fields):
-    body = json.dumps(fields).encode()
-    request = urllib.request.Request(topic.url, body, signed_headers(operation, body, host=urlsplit(topic.url).netloc))
-    try:
-        urllib.request.urlopen(request, timeout=HANG_S).close()
-    except urllib.error.HTTPError as error:  # the test notices a missing record
-        error.close()
 
 
 def by_sqs(topic, text):

@@ -11,12 +11,16 @@ import logging
 import os
 import sys
 import tempfile
+import urllib.error
+import urllib.request
 from dataclasses import dataclass, field
 from unittest import mock
+from urllib.parse import urlsplit
 
 from ayder.__main__ import main
 from ayder.client import Invalid, Refused
-from tests.support.waiting import wait_for
+from tests.support.sqs import signed_headers
+from tests.support.waiting import HANG_S, wait_for
 from tests.system.values.comparison import camel_case, parse_json
 
 _MAX_ROWS = 10_000
@@ -59,6 +63,15 @@ def _create(topic, suffix, setting=None):
     name = f"{topic.name}_{suffix}"
     _post(topic, "/broker/topics", {"name": name, "partitions": 1, "schema": setting})
     return name
+
+
+def call_sqs(topic, operation, **fields):
+    body = json.dumps(fields).encode()
+    request = urllib.request.Request(topic.url, body, signed_headers(operation, body, host=urlsplit(topic.url).netloc))
+    try:
+        urllib.request.urlopen(request, timeout=HANG_S).close()
+    except urllib.error.HTTPError as error:  # the test notices a missing record
+        error.close()
 
 
 def run_cli(topic, *arguments, stdin=b""):

@@ -179,7 +179,7 @@ class ProtobufWriter(Writer):
         files = ("timestamp", "duration", "wrappers", "field_mask", "struct")
         imports = " ".join(f'import "google/protobuf/{name}.proto";' for name in files)
         self.text = f'syntax = "proto3"; {imports} message Row {{ {field_types.PROTOBUF_DEFINITIONS} {" ".join(fields)} }}'
-        self._row = _compile(self.text)
+        self._row = compile_row(self.text)
 
     def _write(self, values):
         values = {"removed": 1, "added": 2, **values}
@@ -189,13 +189,17 @@ class ProtobufWriter(Writer):
         return Written(data, text.encode(), _message_value(self._row.FromString(data)))
 
 
-def _compile(text):
-    """Return the class of the message ``Row``."""
+def compiled_set(text):
     with tempfile.TemporaryDirectory() as directory:
         Path(directory, "row.proto").write_text(text)
         protoc = Path(sys.executable).with_name("protoc")
         subprocess.run([protoc, "--include_imports", "--descriptor_set_out=out", "row.proto"], cwd=directory, check=True)
-        files = descriptor_pb2.FileDescriptorSet.FromString(Path(directory, "out").read_bytes())
+        return Path(directory, "out").read_bytes()
+
+
+def compile_row(text):
+    """Return the class of the message ``Row``."""
+    files = descriptor_pb2.FileDescriptorSet.FromString(compiled_set(text))
     pool = descriptor_pool.DescriptorPool()
     for file in files.file:
         pool.Add(file)

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Awaitable, Callable
 from typing import TypeVar
 
+import msgspec
 import trio
 
 from ayder.broker.reading.record_reader import Page
@@ -13,14 +14,16 @@ from ayder.broker.state.partition import Partition
 from ayder.broker.state.topics import Topic
 from ayder.http.context import Context
 from ayder.http.encoding.large_pages import cost_us, is_slow, render_in_thread
-from ayder.http.encoding.pages import BINARY, NDJSON, render
+from ayder.http.encoding.pages import BINARY, NAMED_FRAMES, NDJSON, render
 from ayder.http.handlers.consume.read_options import ReadOptions
 from ayder.http.messages import EVENT_STREAM, JSON, Headers, Response, Work
 from ayder.http.parsing.params import accepted
 from ayder.model.errors import AyderError, ErrorCode
 
-READ_MEDIA_TYPES = (NDJSON.decode(), BINARY.decode(), EVENT_STREAM.decode())
+READ_MEDIA_TYPES = (NDJSON.decode(), BINARY.decode(), NAMED_FRAMES.decode(), EVENT_STREAM.decode())
 """The formats of a read, other than JSON."""
+
+_CLIENTS_ACCEPT = b"%b, %b" % (NAMED_FRAMES, BINARY)
 
 P = TypeVar("P", Page, TopicPage)
 
@@ -54,7 +57,7 @@ def page_response(
 ) -> Response | Work:
     """Return a response with the records of ``parts``, which has one page for each partition that was read.
 
-    For JSON, ``fields`` is the text that follows the records.
+    For JSON, ``fields`` is the text that follows the records. ``NAMED_FRAMES`` becomes ``BINARY`` if the topic has no schema.
 
     The page is encoded immediately if the event loop's time budget allows. Otherwise the result is a ``Work`` that encodes it
     later or in a thread.
@@ -65,10 +68,17 @@ def page_response(
     for part in parts:
         slices += part.slices
         count += part.count
+    media_type = content_type
+    if content_type == NAMED_FRAMES:
+        content_type = BINARY
+        if count and (value_type := context.schemas.value_type(topic)):
+            fields = msgspec.json.encode({"value_type": value_type.text}) + b"\n"
+        else:
+            media_type = BINARY
 
     def respond(body: bytes) -> Response:
         context.metrics.records_out(topic.topic_id, count, len(body))
-        return Response(200, body, content_type, headers)
+        return Response(200, body, media_type, headers)
 
     def now() -> Response:
         body = render(parts, content_type, b64=b64, fields=fields)
@@ -93,10 +103,10 @@ def page_type(accept: bytes) -> bytes:
     """Return the content type of a page for an Accept header. Raise ``AyderError`` (not_acceptable) if none matches."""
     if not accept or accept == b"application/json":
         return JSON
-    if accept == BINARY:  # the Python client's header
-        return BINARY
+    if accept == _CLIENTS_ACCEPT:
+        return NAMED_FRAMES
     for kind in accepted(accept):
-        if kind in (NDJSON, BINARY):
+        if kind in (NDJSON, BINARY, NAMED_FRAMES):
             return kind
         if kind in (b"application/*", b"*/*") or kind.endswith(b"json"):
             return JSON

@@ -1,13 +1,12 @@
 """Refuses a pydantic model whose ``bytes`` are text if its topic would take that text for Base64.
 
-The node cannot tell, because text such as ``abcd`` is valid Base64. The client therefore asks for the topic's schema, once, and
-only for such a model. It does not write Base64 instead, because the same model would not read that back.
+The node cannot tell, because text such as ``abcd`` is valid Base64. The client therefore asks whether the topic's schema has
+bytes, once, and only for such a model. Every token that may produce to a topic may ask that.
 """
 
 from __future__ import annotations
 
-import re
-from typing import Any, Final, TypeVar
+from typing import TypeVar
 
 from ayder.client.errors import Forbidden, NotFound
 from ayder.client.requests.plans import Plan
@@ -15,7 +14,6 @@ from ayder.client.requests.retry_policy import Call, json_of
 from ayder.client.requests.session import Session, path_segment
 from ayder.client.typed.text_bytes import Seen
 
-_BYTES_TYPE: Final = re.compile(r"\b(bytes|fixed|BytesValue)\b")
 T = TypeVar("T")
 
 
@@ -51,17 +49,12 @@ def check_bytes(
 
 
 def _takes_base64(session: Session, topic: str, timeout: float | None, *, converts: bool) -> Plan[bool]:
-    def get(path: str) -> Plan[Any]:
-        try:
-            return (yield from session.policy.execute(Call("GET", path, json_of, changes=False, timeout=timeout)))
-        except (NotFound, Forbidden):
-            return {}
-
-    setting = (yield from get(f"/broker/topics/{path_segment(topic)}")).get("schema")
-    if setting is None:
+    request = Call("GET", f"/broker/topics/{path_segment(topic)}", json_of, changes=False, timeout=timeout)
+    try:
+        info = yield from session.policy.execute(request)
+    except (NotFound, Forbidden):  # the write then creates the topic, or fails too
         return False
-    is_plain = converts or setting["encoding"] == "plain-json"
-    schema = yield from get(f"/schemas/{path_segment(setting['name'])}")
-    if not schema:
-        return bool(is_plain)
-    return (is_plain or schema["type"] != "avro") and _BYTES_TYPE.search(schema["schema"]) is not None
+    if info.get("schema") is None:
+        return False
+    is_avro_json = info["schema"]["encoding"] == "avro-json"
+    return info.get("has_bytes", True) and (converts or not is_avro_json)  # a node of 0.15.0 does not say
