@@ -257,22 +257,23 @@ async function sharedQueues(group) {
   ];
 }
 
+async function describeProgress(group) {
+  const { lag, members } = await get(["broker", "groups", group]);
+  const replay = ` Its ${plural(members.length, "running member")} would replay everything from the oldest record.`;
+  return h("p", {}, `It has ${plural(lag, "record")} left to process.`, members.length > 0 && replay);
+}
+
 function deleteSection(group) {
   const outcome = h("div.outcome");
   const remove = action(
     "Delete group",
     async () => {
-      const { lag, partitions, members } = await get(["broker", "groups", group]);
-      const lost =
-        `The group's queues and its offsets in ${plural(partitions.length, "partition")} will be deleted. It has ` +
-        `${plural(lag, "record")} left to process. A new group with this name starts from scratch.`;
       const consequence = [
         group === "sqs" && "Every SQS queue belongs to this group and will be deleted.",
         redriveRole(group),
-        members.length > 0 && `Its ${plural(members.length, "running member")} would replay everything from the oldest record.`,
-        lost,
+        "The group's queues and offsets will be deleted. A new group with this name starts from scratch.",
       ];
-      const options = { name: group, details: sharedQueues(group) };
+      const options = { name: group, details: Promise.all([describeProgress(group), sharedQueues(group)]) };
       if (!(await askToConfirm(`Delete ${group}?`, consequence.filter(Boolean).join(" "), "Delete group", options))) return;
       if (await deleteProgress(["broker", "groups", group], group)) location.hash = "#/groups";
     },

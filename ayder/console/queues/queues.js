@@ -195,10 +195,11 @@ function purgeSection({ path, title, signal }) {
   const purge = action(
     "Purge queue",
     async () => {
-      const info = await get(path, { query: { limit: 1 }, signal });
-      const jobs = `${info.filter ? "up to " : ""}${plural(unfinishedCount(info), "job")}`;
-      const lost = `This queue will skip ${jobs}, even if leased, and any that arrive before you confirm. The records are kept.`;
-      if (!(await askToConfirm(`Purge ${title}?`, lost, "Purge", { name: title }))) return;
+      const jobs = (info) => `${info.filter ? "up to " : ""}${plural(unfinishedCount(info), "job")}`;
+      const amount = (info) => h("p", {}, `It will skip ${jobs(info)}, and any that arrive before you confirm.`);
+      const details = get(path, { query: { limit: 1 }, signal }).then(amount);
+      const lost = "This queue will never deliver its unfinished jobs, even those that are leased. The records are kept.";
+      if (!(await askToConfirm(`Purge ${title}?`, lost, "Purge", { name: title, details }))) return;
       notify(`${plural((await write("POST", [...path, "purge"])).purged, "record")} purged.`);
     },
     { kind: "danger", where: outcome },

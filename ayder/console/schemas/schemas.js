@@ -117,9 +117,10 @@ function schemaView({ page, path: [name, version], signal }) {
 function deleteSection(name, signal) {
   const outcome = h("div.outcome");
   const remove = async () => {
-    const { versions } = await get(["schemas", name, "versions"], { signal });
-    const lost = `${plural(versions.length, "version")} will be deleted. Decoding old values will need your own copy.`;
-    if (!(await askToConfirm(`Delete ${name}?`, lost, "Delete schema", { name }))) return;
+    const amount = ({ versions }) => h("p", {}, `${plural(versions.length, "version")} will be deleted.`);
+    const details = get(["schemas", name, "versions"], { signal }).then(amount);
+    const consequence = "Decoding old values will need your own copy of this schema.";
+    if (!(await askToConfirm(`Delete ${name}?`, consequence, "Delete schema", { name, details }))) return;
     await write("DELETE", ["schemas", name]);
     notify(`${name} was deleted.`);
     location.hash = "#/schemas";

@@ -91,7 +91,7 @@ export function closeDialogs() {
  */
 export async function askToConfirm(question, consequence, verb, { details = [], ...options } = {}) {
   const further = h("div", { "aria-busy": "true" });
-  const explain = (error) => h("p", {}, `What else this affects cannot be checked: ${error.message}.`);
+  const explain = (error) => h("p", {}, `What this affects cannot be checked: ${error.message}.`);
   const found = Promise.resolve(details)
     .catch(explain)
     .then((elements) => {

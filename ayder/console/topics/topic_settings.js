@@ -42,10 +42,9 @@ function deleteSection(topic) {
   const { name, id, path, signal } = topic;
   const outcome = h("div.outcome");
   const remove = async () => {
-    const info = await topic.read();
-    const amount = `${plural(recordsIn(info), "record")} (${bytes(bytesIn(info))})`;
-    const lost = `${amount} will be deleted, with any later ones and the topic's queues, committed offsets and idempotency keys.`;
-    const details = describeDependants(name, signal);
+    const lost = "Its records will be deleted, with its queues, committed offsets and idempotency keys.";
+    const amount = (info) => h("p", {}, `It now has ${plural(recordsIn(info), "record")} (${bytes(bytesIn(info))}).`);
+    const details = Promise.all([topic.read().then(amount), describeDependants(name, signal)]);
     if (!(await askToConfirm(`Delete ${name}?`, lost, "Delete topic", { name, details }))) return;
     await write("DELETE", path, { query: { topic_id: id } }).catch(async (error) => {
       if (error.status === 404) await topic.read(); // its error says if the name now belongs to another topic

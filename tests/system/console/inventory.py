@@ -167,6 +167,7 @@ CONTROLS = [
     Control("Redrive", _DEAD, DEAD, _ONE_DEAD_LETTER, ticks=True),
     Control("Redrive", _DEAD, DEAD, (QUEUE, {"ready": 2}), asks=("up to 2 dead letters",)),
     Control("Cancel job", "queues/@/@/0/0", WAITING, (_JOB, {"state": "finished"}), asks=("never deliver",)),
+    Control("Discard", "queues/@/@/0/0", DEAD, _ONE_DEAD_LETTER, asks=("Discard 1 job?",)),
     Control("Redrive", "tasks/@", TASKS, ("/broker/queue/@.default/workers", {"ready": 1}), asks=("1 job of charge",)),
     Control("Create schedule", "schedules?filter=@", [], ("/schedules/@", {"value": TEXT, "key": TEXT, "every_ms": 90_000}),
             sheet="New schedule", typed={"Name": "@", "Topic": "@", "Key": TEXT, "Every": "1.5", "Value": TEXT}),

@@ -32,7 +32,7 @@ def user(browser, node):
 
 
 def dialog(user):
-    return user.browser.until("document.querySelector('dialog')?.innerText")
+    return user.browser.until("!document.querySelector('dialog [aria-busy]') && document.querySelector('dialog')?.innerText")
 
 
 def agree_to(user, pattern):
@@ -140,7 +140,7 @@ def test_purging_and_deleting_count_what_is_there_now(user, browser):
     user.send([("POST", "/broker/delete-before", {"topic": "@", "partition": 0, "before_offset": 3})])
     before = retained(user)
     browser.click("button", "Delete topic")
-    assert agree_to(user, "\n# records") == [before] == [11]
+    assert agree_to(user, "has # records") == [before] == [11]
 
     user.given(SCHEMA)
     user.open("schemas/@", "Delete schema")

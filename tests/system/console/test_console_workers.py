@@ -145,7 +145,7 @@ def test_a_job_is_run_cancelled_and_redriven_on_its_page(browser, node, tmp_path
     browser.click("dialog button", "Cancel job")
     browser.see("State\nfinished")
 
-    open_job(0, "dead", ["Redrive"])
+    open_job(0, "dead", ["Redrive", "Discard"])
     browser.see("Task\nshop.jobs.charge")
     browser.click("button", "Redrive")
     browser.see("1 job sent back to the queue")
