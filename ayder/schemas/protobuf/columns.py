@@ -12,7 +12,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable
 from functools import lru_cache
 from itertools import compress, repeat
-from operator import attrgetter, methodcaller
+from operator import attrgetter
 from typing import Any, Final, NamedTuple
 
 from google.protobuf.message import Message
@@ -124,6 +124,8 @@ def _after(name: str, paths: Paths) -> Iterable[tuple[str, ...]]:
 
 
 def _records(messages: list[Any], columns: list[_Column]) -> list[dict[str, Any]]:
+    if not messages:
+        return []
     records: list[dict[str, Any]] = [{} for _ in repeat(None, len(messages))]
     for field, names, convert, has_default in columns:
         values = list(map(attrgetter(field.name), messages))
@@ -143,7 +145,7 @@ def _records(messages: list[Any], columns: list[_Column]) -> list[dict[str, Any]
 def _are_set(field: Any, messages: list[Any], values: list[Any]) -> list[Any]:
     """Return for each message an object that is true if it has the field."""
     if field.has_presence:
-        return list(map(methodcaller("HasField", field.name), messages))
+        return list(map(type(messages[0]).HasField, messages, repeat(field.name)))
     if field.cpp_type in (field.CPPTYPE_FLOAT, field.CPPTYPE_DOUBLE) and not field.is_repeated:
         return [value or str(value) == "-0.0" for value in values]
     return values
