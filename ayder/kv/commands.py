@@ -40,6 +40,8 @@ STREAM_STATE: Final = "_streams"
 UNCHECKED_ROWS: Final = "_unchecked"
 """Holds reports of how many rows of a query's table an erasure could not check, because their keys are shortened."""
 ERASURE_NOTES: Final = "_erasures"
+ERASED_TABLES: Final = "_erased_tables"
+ROW_OWNERS: Final = "_owners"
 LINKS: Final = "_links"
 PIPELINES: Final = "_pipelines"
 

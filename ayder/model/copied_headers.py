@@ -9,6 +9,7 @@ from collections.abc import Iterable
 from typing import Final
 
 from ayder.model.origin import FIRST_WRITTEN
+from ayder.model.owners import OWNER
 from ayder.model.records import TOMBSTONE_HEADER
 from ayder.model.redriven import DEAD_PREFIX, FIRST_JOB, ONLY_FOR
 
@@ -16,12 +17,12 @@ LATE_PREFIX: Final = "ayder-late-"
 """The prefix of the headers that say where a late record came from."""
 PIPELINE_HEADERS: Final = frozenset({"sql-source", "sql-topic", "sql-partition", "sql-offset", "sql-error"})
 """The headers that a SQL pipeline adds to its rows and dead letters."""
-_NOT_COPIED: Final = PIPELINE_HEADERS | {ONLY_FOR, FIRST_JOB, FIRST_WRITTEN, TOMBSTONE_HEADER}
+_NOT_COPIED: Final = PIPELINE_HEADERS | {ONLY_FOR, FIRST_JOB, FIRST_WRITTEN, OWNER, TOMBSTONE_HEADER}
 _PREFIXES_NOT_COPIED: Final = ("ayder-deliver-", DEAD_PREFIX, LATE_PREFIX)
 
 
 def copied_headers(headers: Iterable[tuple[str, bytes]]) -> tuple[tuple[str, bytes], ...]:
-    """Leave out when and to whom the original is delivered, where it came from, and whether it deletes its key."""
+    """Leave out when and to whom the original is delivered, where it came from, whose it is, and whether it deletes its key."""
     return tuple([header for header in headers if _is_copied(header[0].lower())])
 
 

@@ -18,7 +18,8 @@ from ayder.archive.log_writer import LogWriter
 from ayder.archive.snapshot_writer import SnapshotWriter
 from ayder.model.commands import RUN, Erase, decode_block, encode_block, encode_command
 from ayder.model.entries import EntryKind, LogEntry
-from ayder.model.erasure import Erasure, digest_of
+from ayder.model.erasure import Erasure
+from ayder.model.owners import digest_of
 from ayder.model.records import Record
 from ayder.model.runs import encode_records
 from ayder.storage.snapshots.backup_tar import BackupManifest, BackupPart

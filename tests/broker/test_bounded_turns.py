@@ -18,7 +18,7 @@ from ayder.broker.state.in_flight import ROW_GROUP_RECORDS, InFlightRecords
 from ayder.broker.state.queues import Queue
 from ayder.broker.state.topics import TopicCatalogue
 from ayder.model.commands import QueueLimits, QueueSettings
-from ayder.streams.erasing.routes import Routes
+from ayder.streams.continuous.erasing.routes import Routes
 from tests.http.handlers.queues.queue_requests import QUEUE, create, finish_all, send
 from tests.support.in_process import running
 from tests.support.waiting import until

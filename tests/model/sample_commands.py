@@ -2,6 +2,7 @@
 
 from ayder.model.commands import (
     BatchHead,
+    BeginOwners,
     ClaimPartitions,
     Command,
     CommitOffset,
@@ -17,6 +18,7 @@ from ayder.model.commands import (
     DeleteTopic,
     EndsAt,
     Erase,
+    EraseOwned,
     EraseWithCopies,
     ErasingStep,
     GrowTopic,
@@ -74,6 +76,8 @@ COMMANDS: dict[str, Command] = {
     "delete-queue": DeleteQueue(3),
     "erase": Erase((1, 65_535), b"s" * 16, (b"d" * 16, b"e" * 16), True, 1 << 40),
     "erase-with-copies": EraseWithCopies((1,), b"s" * 16, (b"d" * 16,), True, 7, {131_073: (0, 41, 1 << 40)}),
+    "erase-owned": EraseOwned((1,), b"s" * 16, (b"d" * 16,), True, 7, (2, 3), (1, 1 << 47 | 5), (4, "totals")),
+    "begin-owners": BeginOwners(b"s" * 16),
     "claim-partitions": ClaimPartitions(3, (0, 1023), "worker-a"),
     "create-checked-topic": CreateCheckedTopic("orders", 3, "rocket", Retention(), None, 16, 604, TopicSchema("order")),
     "set-queue-limits": SetQueueLimits(1, "mailer", QueueSettings(backoff_ms=(1000,)), QueueLimits(3, 100, 60_000, 1)),

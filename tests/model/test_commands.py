@@ -11,6 +11,7 @@ from ayder.model.commands import (
     COMMAND_HEADER_BYTES,
     RUN,
     BatchHead,
+    BeginOwners,
     ClaimPartitions,
     Command,
     CommitOffset,
@@ -24,6 +25,7 @@ from ayder.model.commands import (
     DeleteStream,
     DeleteTopic,
     Erase,
+    EraseOwned,
     EraseWithCopies,
     ErasingStep,
     GrowTopic,
@@ -62,7 +64,7 @@ TAGS = {
     ClaimPartitions: 26, DeleteQueue: 27, GrowTopic: 28, Erase: 29,
     EraseWithCopies: 41, ErasingStep: 30, SetIdempotencyPolicy: 31,
     RequireLevel: 33, SetJobRetention: 34, SetQueueLimits: 35, SetQueueFilter: 36, CreatePriorityTopic: 37,
-    CreateCheckedPriorityTopic: 38, SetIdempotencyBudget: 39, SetQueuePatternFilter: 42,
+    CreateCheckedPriorityTopic: 38, SetIdempotencyBudget: 39, SetQueuePatternFilter: 42, BeginOwners: 43, EraseOwned: 44,
 }  # fmt: skip
 
 

@@ -7,7 +7,8 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from ayder.model import erasure
-from ayder.model.erasure import ERASED_HEADER, Erasure, Mask, digest_of
+from ayder.model.erasure import ERASED_HEADER, Erasure, Mask
+from ayder.model.owners import digest_of
 from ayder.model.records import Record, partition_uid
 from ayder.model.runs import Run, decode_headers, encode_headers, encode_records, encode_values
 from tests.support.drawn import drawn
@@ -57,11 +58,7 @@ def test_exactly_the_matching_records_are_emptied(given_records: list[Record], b
 
 
 def test_a_mask_that_ignores_the_end_offset_is_detected(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(
-        erasure.Mask,
-        "erased_indexes",
-        lambda self, uid, base, run: self._matching(run.keys(0, run.count), lambda ends, _: uid in ends),
-    )
+    monkeypatch.setattr(erasure._Extent, "has", lambda self, uid, _offset, _scope: uid in self.key_ends)
     later = [Record(b"v", b"a"), Record(b"w", b"a")]
     with pytest.raises(AssertionError):
         check(later, 0, [Erasure(9, 0, SALTS[0], (digest_of(SALTS[0], b"a"),), {UID: 1})])

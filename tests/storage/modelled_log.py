@@ -5,7 +5,8 @@ from typing import NamedTuple
 
 from ayder.model.commands import RUN, decode_block, encode_block
 from ayder.model.entries import EntryKind, LogEntry
-from ayder.model.erasure import ERASED_HEADERS, Erasure, Mask, digest_of
+from ayder.model.erasure import ERASED_HEADERS, Erasure, Mask
+from ayder.model.owners import digest_of
 from ayder.model.records import Record, partition_uid
 from ayder.model.runs import Run, encode_headers, encode_records
 from ayder.model.sizes import RunSizes

@@ -22,6 +22,7 @@ from tests.storage.write_fixture import (
     level_7_contents,
     level_8_contents,
     level_9_contents,
+    level_10_contents,
 )
 from tests.support.in_process import Client
 from tests.support.releases import version_key
@@ -84,3 +85,5 @@ async def check(client: Client, expected: Any, *, later: bool) -> None:
         assert await level_8_contents(client) == expected["level 8"]
     if "level 9" in expected:
         assert await level_9_contents(client) == expected["level 9"]
+    if "level 10" in expected:
+        assert await level_10_contents(client) == expected["level 10"]

@@ -22,6 +22,7 @@ COUNT: dict[str, Any] = {
     "window": {"type": "tumbling", "size_ms": 100, "time_field": "at", "allowed_lateness_ms": 0},
     "into": {"topic": "counts", "kv": "counts"},
 }
+DECLARED_COUNT = {**COUNT, "person": ["user"]}
 
 
 async def produce(client: Client, topic: str, *values: Any, partition: int = 0) -> None:

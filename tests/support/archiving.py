@@ -85,7 +85,7 @@ async def fill_table(client: Client) -> None:
         await client.post(f"/broker/topics/t/produce?key={user}", {"user": user, "street": "Elm"})
     aggregate = {"group_by": ["user"], "measures": [{"op": "last", "field": "street", "as": "street"}]}
     query = {"source": {"topic": "t", "partitions": "all"}, "aggregate": aggregate, "into": {"kv": "table"}}
-    await client.call("PUT", "/streams/s", query)
+    await client.call("PUT", "/streams/s", {**query, "person": ["user"]})
     await rows_become(client, "user=ann", "user=bob")
 
 

@@ -91,7 +91,7 @@ class Shop:
 @contextlib.contextmanager
 def pipeline(cluster):
     """Run the pipeline, and kill it when the block ends."""
-    command = [sys.executable, "-m", "ayder", "sql", "--into", "enriched", "--group", "enrich", QUERY]
+    command = [sys.executable, "-m", "ayder", "sql", "--into", "enriched", "--group", "enrich", "--no-person", QUERY]
     with subprocess.Popen(command, env=os.environ | {"AYDER_URL": ",".join(cluster.urls), "AYDER_TOKEN": "dev"}) as process:
         try:
             yield process

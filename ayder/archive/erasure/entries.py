@@ -23,10 +23,11 @@ from ayder.archive.log_object import LogObject
 from ayder.kv.erasure import Renamed, command_without, name_for
 from ayder.model.commands import KV_CLOCK_TICK, KV_EXPIRE, KV_TAGS, RUN, Erase, decode_block, encode_block
 from ayder.model.entries import EntryKind, LogIndex
-from ayder.model.erasure import DIGEST_BYTES, Erasure, digest_of, emptied
+from ayder.model.erasure import Erasure, Owned, emptied, erased_owners, owner_columns
 from ayder.model.errors import CorruptLog
+from ayder.model.owners import DIGEST_BYTES, digest_of
 from ayder.model.records import topic_of
-from ayder.model.runs import KEYS, Run
+from ayder.model.runs import HEADERS, KEYS, Run
 from ayder.storage.segments.chunk import Chunk
 from ayder.storage.segments.footer import Trailer
 
@@ -37,7 +38,7 @@ _Digests = dict[bytes, dict[bytes, list["_Limit"]]]
 """The erasures that cover each key, by salt and digest."""
 
 
-class ArchivedErasure(msgspec.Struct, array_like=True, frozen=True):
+class ArchivedErasure(msgspec.Struct, array_like=True, frozen=True, omit_defaults=True):
     """An erasure as stored in the archive. It holds only hashes of keys, never the keys themselves."""
 
     history_id: str
@@ -50,6 +51,8 @@ class ArchivedErasure(msgspec.Struct, array_like=True, frozen=True):
     """The salted hashes of the erased record keys."""
     keys: dict[bytes, LogIndex]
     """For each KV key's hash, the index of the entry that deleted the key. Values written after that entry are not erased."""
+    reach: tuple[tuple[int, ...], tuple[int, ...], tuple[int | str, ...]] | None = None
+    """The fields that ``EraseOwned`` adds, ``holder_ids``, ``scopes`` and ``left_out``, if that was the command."""
 
 
 @attrs.frozen
@@ -58,11 +61,16 @@ class _Limit:
 
     erasure: ArchivedErasure
     topics: frozenset[int]
+    scopes: frozenset[int]
     index: LogIndex
     log_time_ms: int
 
     def covers(self, index: LogIndex, log_time_ms: int) -> bool:
         return index <= self.index and log_time_ms <= self.log_time_ms
+
+    def names(self, topic_id: int, scope: int) -> bool:
+        """Return whether the erasure applies to an owner in this scope. A copy may be in a topic that was long deleted."""
+        return scope in self.scopes if scope else topic_id in self.topics
 
 
 class EntryMasks:
@@ -111,14 +119,15 @@ class EntryMask:
         """Entries after this index are unaffected."""
         for erasure in erasures:
             topics = frozenset(erasure.topic_ids)
+            scopes = frozenset[int]() if erasure.reach is None else topics.union(erasure.reach[1])
             is_own = erasure.history_id == str(history_id)
             if is_own:
-                limit = _Limit(erasure, topics, erasure.index, _NEVER)
+                limit = _Limit(erasure, topics, scopes, erasure.index, _NEVER)
             else:
-                limit = _Limit(erasure, topics, _NEVER, erasure.timestamp_ms - correction_ms)
+                limit = _Limit(erasure, topics, scopes, _NEVER, erasure.timestamp_ms - correction_ms)
             self._last = max(self._last, limit.index)
             self._topics |= topics
-            if topics:
+            if topics or scopes:
                 self._limits.append(limit)
                 for digest in erasure.digests:
                     self._records.setdefault(erasure.salt, {}).setdefault(digest, []).append(limit)
@@ -166,7 +175,7 @@ class EntryMask:
         for tag, at, length, command in decode_block(payload):
             if tag == RUN:
                 flags, topic_id = _RUN_HEAD.unpack_from(payload, at)
-                if flags & KEYS and topic_id in self._topics:
+                if (flags & KEYS and topic_id in self._topics) or (flags & HEADERS and self._records):
                     run = Run(payload[at : at + length])
                     if erased := self._erased_in_run(run, topic_id, index, log_time_ms, passed):
                         changed[at] = emptied(run, erased)
@@ -189,13 +198,13 @@ class EntryMask:
         index, so the records are treated as if they were at ``last_index + 1``, which only later erasures cover.
         """
         topic_id = topic_of(chunk.uid)
-        if topic_id not in self._topics:
+        if topic_id not in self._topics and not (chunk.flags & HEADERS and self._records):
             return set()
         self._on_scanned(chunk.decoded_bytes)
         return {
             place
-            for place, limits in self._named_in(chunk.keys())
-            if any(topic_id in limit.topics and limit.covers(last_index + 1, chunk.log_times[place]) for limit in limits)
+            for place, scope, limit in erased_owners(self._records, *chunk.owner_columns())
+            if limit.names(topic_id, scope) and limit.covers(last_index + 1, chunk.log_times[place])
         }
 
     def erasures_after(self, segment: Trailer, ends: Mapping[int, int]) -> Iterator[Erasure]:
@@ -208,18 +217,10 @@ class EntryMask:
             erasure = limit.erasure
             if limit.covers(segment.last_index + 1, segment.last_time_ms):
                 covered = {uid: end for uid, end in ends.items() if topic_of(uid) in limit.topics}
-                yield Erasure(erasure.index, erasure.timestamp_ms, erasure.salt, erasure.digests, covered)
+                owned = None if erasure.reach is None else Owned(dict(ends), tuple(limit.scopes))
+                yield Erasure(erasure.index, erasure.timestamp_ms, erasure.salt, erasure.digests, covered, owned=owned)
             elif limit.covers(segment.last_index + 1, segment.first_time_ms):
                 raise CorruptLog(f"segment {segment.segment_id} is damaged, and was being written at the time of the erasure")
-
-    def _named_in(self, keys: list[bytes]) -> list[tuple[int, list[_Limit]]]:
-        """Return the position of each record whose key appears in any erasure, with those erasures. Usually there are none."""
-        matches = []
-        for salt, digests in self._records.items():
-            for place, key in enumerate(keys):
-                if key and (limits := digests.get(digest_of(salt, key))):
-                    matches.append((place, limits))
-        return matches
 
     def _erased_in_run(
         self, run: Run, topic_id: int, index: LogIndex, log_time_ms: int, passed: list[tuple[bytes, ...]]
@@ -229,8 +230,8 @@ class EntryMask:
         ``passed`` has the key hashes of each erasure that precedes the batch in its log entry, and so does not apply to it.
         """
 
-        def applies(limit: _Limit) -> bool:
+        def applies(limit: _Limit, scope: int) -> bool:
             follows_erasure = index == limit.erasure.index and limit.erasure.digests in passed
-            return topic_id in limit.topics and limit.covers(index, log_time_ms) and not follows_erasure
+            return limit.names(topic_id, scope) and limit.covers(index, log_time_ms) and not follows_erasure
 
-        return {place for place, limits in self._named_in(run.keys(0, run.count)) if any(map(applies, limits))}
+        return {place for place, scope, limit in erased_owners(self._records, *owner_columns(run)) if applies(limit, scope)}

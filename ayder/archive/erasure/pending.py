@@ -16,10 +16,11 @@ from ayder.archive.bucket import INCOMPLETE_SUFFIX, MissingObject
 from ayder.archive.catalog import ArchiveCatalog
 from ayder.archive.erasure.entries import ArchivedErasure
 from ayder.archive.layout import ERASURES, HistoryId, erasure_name
-from ayder.model.commands import Erase, decode_block
+from ayder.model.commands import Erase, EraseOwned, decode_block
 from ayder.model.entries import LogEntry, LogIndex
-from ayder.model.erasure import DIGEST_BYTES, Erasure, deleted_keys
+from ayder.model.erasure import Erasure, deleted_keys
 from ayder.model.errors import CorruptLog
+from ayder.model.owners import DIGEST_BYTES
 
 _encode = msgspec.msgpack.Encoder().encode
 _decode = msgspec.msgpack.Decoder(tuple[ArchivedErasure, ...]).decode
@@ -94,11 +95,14 @@ class ErasureList:
 def erasures_in(entry: LogEntry, history_id: HistoryId, correction_ms: int) -> list[ArchivedErasure]:
     """Return the archive's record of each erase command in ``entry``. ``correction_ms`` converts log time to wall-clock time."""
     timestamp_ms = entry.log_time_ms + correction_ms
-    return [
-        _to_archived(history_id, entry.index, timestamp_ms, command.topic_ids, command.salt, command.digests)
-        for _, _, _, command in decode_block(entry.payload)
-        if isinstance(command, Erase)
-    ]
+    erasures = []
+    for _, _, _, command in decode_block(entry.payload):
+        if isinstance(command, Erase):
+            erasure = _to_archived(history_id, entry.index, timestamp_ms, command.topic_ids, command.salt, command.digests)
+            if isinstance(command, EraseOwned):
+                erasure = msgspec.structs.replace(erasure, reach=(command.holder_ids, command.scopes, command.left_out))
+            erasures.append(erasure)
+    return erasures
 
 
 def archived_erasure(
@@ -109,7 +113,11 @@ def archived_erasure(
     The result names the topics that had records at the time of the erasure, and ``more_topics``.
     """
     topics = tuple(sorted({*erasure.key_topic_ids, *more_topics}))
-    return _to_archived(history_id, erasure.index, erasure.log_time_ms + correction_ms, topics, erasure.salt, erasure.digests)
+    archived = _to_archived(history_id, erasure.index, erasure.log_time_ms + correction_ms, topics, erasure.salt, erasure.digests)
+    if (owned := erasure.owned) is None:
+        return archived
+    holder_ids = tuple(sorted(erasure.topic_ids.difference(topics)))
+    return msgspec.structs.replace(archived, reach=(holder_ids, owned.scopes, owned.left_out))
 
 
 def _to_archived(

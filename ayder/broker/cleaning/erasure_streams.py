@@ -1,10 +1,12 @@
 """Determines which continuous queries may still hold erased data in their state.
 
 A query keeps its working state, such as aggregates, in the KV store. After an erasure in a topic that it has read, it removes
-the erased keys from that state (``streams/continuous/erasure.py``), and stores the erasure's log index as a *marker*.
+the erased keys from that state (``streams/continuous/erasing``), and stores the erasure's log index as a *marker*.
 
 If a query cannot tell whether some rows of its table hold an erased key, it stores an ``UncheckedRows`` report before the marker.
 The report outlives the query, and the erasure is never reported as done.
+
+The leader cleans the tables of deleted queries, and stores one marker for all of them.
 """
 
 from __future__ import annotations
@@ -16,13 +18,14 @@ import msgspec
 
 from ayder.broker.state.machine import StateMachine
 from ayder.broker.state.streams import Stream
-from ayder.kv.commands import STREAM_STATE, UNCHECKED_ROWS, namespace_prefix
+from ayder.kv.commands import ERASED_TABLES, STREAM_STATE, UNCHECKED_ROWS, namespace_prefix
 from ayder.model.entries import LogIndex
 from ayder.model.erasure import Erasure
 
 STATE_KEY_BYTES: Final = 8
 """Size of the big-endian number that follows ``state_prefix`` in each key."""
 _MARK: Final = b"\xff" * STATE_KEY_BYTES
+DELETED_TABLES_MARK: Final = namespace_prefix(ERASED_TABLES) + b"until"
 
 
 class UncheckedRows(msgspec.Struct, frozen=True):
@@ -90,10 +93,20 @@ def pending_erasures(state: StateMachine, stream: Stream, done_index: LogIndex) 
     return [erasure for erasure in known if erasure.index > after and (not read or not read.isdisjoint(erasure.topic_ids))]
 
 
+def pending_for_deleted_tables(state: StateMachine, done_index: LogIndex) -> list[Erasure]:
+    """Return the erasures that have yet to be applied to the tables of deleted queries. Raises ``KvDamaged``."""
+    known = state.erasures.known
+    if not known or known[-1].index <= done_index:
+        return []
+    mark = state.kv.get(DELETED_TABLES_MARK)
+    after = max(done_index, 0 if mark is None else int.from_bytes(mark.value, "big"))
+    return [erasure for erasure in known if erasure.index > after and erasure.deleted and erasure.scopes]
+
+
 def are_clean(state: StateMachine, done_index: LogIndex) -> bool:
     """Return whether all queries have applied all erasures and no deleted query's state remains. Raises ``KvDamaged``."""
     has_pending = any(pending_erasures(state, stream, done_index) for stream in state.streams.by_name.values())
-    return not has_pending and not _has_orphans(state)
+    return not has_pending and not pending_for_deleted_tables(state, done_index) and not _has_orphans(state)
 
 
 def _has_orphans(state: StateMachine) -> bool:

@@ -12,7 +12,8 @@ from collections.abc import Callable, Collection, Sequence
 import msgspec
 
 from ayder.model.entries import LogIndex
-from ayder.model.erasure import Erasure, Mask, deleted_keys, digest_of
+from ayder.model.erasure import Erasure, Mask, deleted_keys
+from ayder.model.owners import digest_of
 
 
 class ErasedRecords:
@@ -104,12 +105,15 @@ class ErasedRecords:
         # A completed erasure is applied again only if the log was truncated or replaced, so the files must be checked again.
         if erasures and erasures[0].index <= self.done_index:
             self.reach(0)
-        uids = {uid for erasure in erasures for uid in erasure.all_ends}
+        self.evict({uid for erasure in erasures for uid in erasure.all_ends})
+        if any(erasure.deleted for erasure in erasures):
+            self.hide_history()
+
+    def evict(self, uids: Collection[int]) -> None:
+        """Evict the records of these partitions from all caches."""
         if uids:
             for forget in self.holders:
                 forget(uids)
-        if any(erasure.deleted for erasure in erasures):
-            self.hide_history()
 
     def reach(self, index: LogIndex) -> None:
         """Record that this node's files are clean of erasures up to ``index``. Pass 0 after the files were replaced."""

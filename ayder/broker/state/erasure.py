@@ -10,9 +10,9 @@ from collections.abc import Collection, Sequence
 from typing import Final, NamedTuple
 
 from ayder.broker.state.topics import TopicCatalogue
-from ayder.model.commands import Erase, EraseWithCopies
+from ayder.model.commands import Erase, EraseOwned, EraseWithCopies
 from ayder.model.entries import LogEntry
-from ayder.model.erasure import Erasure
+from ayder.model.erasure import Erasure, Owned
 from ayder.model.errors import AyderError, ErrorCode
 from ayder.model.records import partition_uid
 
@@ -30,9 +30,11 @@ class ErasureBegun(NamedTuple):
 class Erasures:
     """All recorded erasures, oldest first. The tuple ``known`` is immutable, so snapshots can share it."""
 
-    __slots__ = ("_newest_by_topic", "known")
+    __slots__ = ("_newest_by_topic", "known", "owner_salt")
 
-    def __init__(self, known: Sequence[Erasure] = ()) -> None:
+    def __init__(self, known: Sequence[Erasure] = (), owner_salt: bytes = b"") -> None:
+        self.owner_salt = owner_salt
+        """The salt of all owners (``model/owners.py``). It is empty until the first is needed, and then never changes."""
         self.known: tuple[Erasure, ...] = tuple(known)
         self._newest_by_topic: dict[int, int] | None = None
 
@@ -53,18 +55,12 @@ class Erasures:
 
         A deleted topic in ``read_by_queries`` gets an empty range, so that the queries that have read it apply the erasure.
         """
-        ends = {
-            partition.uid: partition.next_offset
-            for topic_id in command.topic_ids
-            if (topic := catalogue.by_id.get(topic_id)) is not None
-            for partition in topic.partitions
-            if partition.next_offset  # even if retention removed every record, a continuous query may still hold their data
-        }
-        for topic_id in command.topic_ids:
-            if topic_id in read_by_queries and topic_id not in catalogue.by_id:
-                ends[partition_uid(topic_id, 0)] = 0
+        ends = ends_of(command.topic_ids, catalogue, read_by_queries)
         copies = command.copies if isinstance(command, EraseWithCopies) else {}
-        erasure = Erasure(entry.index, entry.log_time_ms, command.salt, command.digests, ends, command.deleted, copies)
+        owned = None
+        if isinstance(command, EraseOwned):
+            owned = Owned(ends_of(command.holder_ids, catalogue, read_by_queries), command.scopes, command.left_out)
+        erasure = Erasure(entry.index, entry.log_time_ms, command.salt, command.digests, ends, command.deleted, copies, owned)
         kept = self.known
         partitions = sum(map(_size_of, (*kept, erasure)))
         while kept and (len(kept) >= MAX_ERASURES or partitions > _MAX_PARTITIONS):
@@ -79,5 +75,21 @@ class Erasures:
         return ErasureBegun(erasure)
 
 
+def ends_of(topic_ids: Sequence[int], catalogue: TopicCatalogue, read_by_queries: Collection[int] = ()) -> dict[int, int]:
+    """Return the ``Erasure.ends`` of these topics as of now."""
+    ends = {
+        partition.uid: partition.next_offset
+        for topic_id in topic_ids
+        if (topic := catalogue.by_id.get(topic_id)) is not None
+        for partition in topic.partitions
+        if partition.next_offset  # even if retention removed every record, a continuous query may still hold their data
+    }
+    for topic_id in topic_ids:
+        if topic_id in read_by_queries and topic_id not in catalogue.by_id:
+            ends[partition_uid(topic_id, 0)] = 0
+    return ends
+
+
 def _size_of(erasure: Erasure) -> int:
-    return len(erasure.ends) + sum(map(len, erasure.copies.values()))
+    size = len(erasure.ends) + sum(map(len, erasure.copies.values()))
+    return size if erasure.owned is None else size + len(erasure.owned.ends) + len(erasure.owned.scopes)

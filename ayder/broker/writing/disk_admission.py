@@ -24,6 +24,7 @@ from ayder.model.commands import (
     KV_EXPIRE,
     KV_FORGET,
     KV_ONCE,
+    BeginOwners,
     ClaimPartitions,
     Command,
     CommitOffsets,
@@ -57,7 +58,7 @@ class Purpose(enum.IntEnum):
 
 FREES_DISK_COMMANDS: Final = (DeleteTopic, SetRetention, SetJobRetention, TrimPartitions)
 FREES_DISK_KV_TAGS: Final = frozenset((KV_DELETE, KV_EXPIRE, KV_FORGET))
-_DELETION_COMMANDS: Final = (DeleteQueue, DeleteStream, Erase, PutQueue, SetStreamState, RaiseLevel, RequireLevel)
+_DELETION_COMMANDS: Final = (DeleteQueue, DeleteStream, Erase, BeginOwners, PutQueue, SetStreamState, RaiseLevel, RequireLevel)
 """These include the pause of a query, and the queue or feature level that a deletion or pause may need first."""
 _PROGRESS_COMMANDS: Final = (CommitOffsets, ClaimPartitions)
 _FOLLOWER_SHARES: Final = {Purpose.PROGRESS: 0.25, Purpose.DELETION: 0.5}

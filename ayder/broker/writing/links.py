@@ -1,8 +1,8 @@
-"""Remembers where the records of a topic or table came from, so that an erasure can follow them (``streams/erasing``).
+"""Remembers where the rows of a topic or table came from, and whose they are, for erasures (``streams/continuous/erasing``).
 
 A pipeline runs in a client, and a continuous query or a queue can be deleted, but their output stays. A *link* names such an
-input and output. It is an internal KV key with a JSON value. ``streams/continuous/link_sweeper.py`` deletes it
-once the output is gone.
+input and output, or says something else about an output. It is an internal KV key with a JSON value, and is deleted once the
+output is gone.
 """
 
 from __future__ import annotations
@@ -10,7 +10,7 @@ from __future__ import annotations
 import hashlib
 from collections.abc import Iterator
 from enum import StrEnum
-from typing import Final
+from typing import Final, TypeVar
 
 import msgspec
 
@@ -34,20 +34,22 @@ class Rows(StrEnum):
     SAME_KEY_AND_TIME = "same-key-and-time"
     SAME_KEY = "same-key"
     LABELLED = "labelled"
-    """They may have any key, and have their record's position in a header."""
+    """They may have any key."""
     JOINED = "joined"
     """The input is not the pipeline's source, so any row may have values of any of its records."""
     UNKNOWN = "unknown"
     """The pipeline's client does not say."""
 
 
-class TopicLink(msgspec.Struct, frozen=True, tag="topic"):
+class TopicLink(msgspec.Struct, frozen=True, tag="topic", omit_defaults=True):
     """A topic that gets rows from a pipeline, or the dead letters of a queue."""
 
     source: int | str
     """The id of a topic, or the namespace of a table that the pipeline joins."""
     output_id: int
     rows: Rows
+    person: tuple[str, ...] = ()
+    """In a link with ``JOINED`` rows, the columns that the pipeline has declared to hold people's keys."""
 
 
 class QueryLink(msgspec.Struct, frozen=True, tag="query"):
@@ -63,21 +65,78 @@ class QueryLink(msgspec.Struct, frozen=True, tag="query"):
 
 
 class Mirror(msgspec.Struct, frozen=True, tag="mirror"):
-    """A field that has held the key of a topic's records, and from which a query has built the keys of its rows."""
+    """A link of feature level 9, which is only read in order to be deleted."""
 
     topic_id: int
     path: str
 
 
-Link = TopicLink | QueryLink | Mirror
+class Declaration(msgspec.Struct, frozen=True, tag="person"):
+    """The fields that hold people's keys in the rows of every query with one definition."""
+
+    writer: bytes
+    """The digest of that definition."""
+    person: tuple[str, ...] = ()
+
+
+class Cause(StrEnum):
+    """Why rows do not name all their owners."""
+
+    KEYS = "keys"
+    """They were given other keys below feature level 10."""
+    GROUPS = "groups"
+    """They are groups from below that level."""
+    LETTERS = "letters"
+    """They are dead letters or late records from below that level."""
+    LOOKUPS = "lookups"
+    """A pipeline has looked up other data for them, without declaring columns."""
+    CLIENT = "client"
+    """A pipeline whose client is older than 0.16.0 has not passed their records' owners on."""
+
+
+class Extent(msgspec.Struct, frozen=True):
+    """The rows that a topic or table had at some time."""
+
+    place: int | str
+    ends: tuple[int, ...] = ()
+    """A topic's end offsets, by partition."""
+    revision: int = 0
+    """For a table, the KV store's revision."""
+
+
+class Unowned(msgspec.Struct, frozen=True, tag="unowned"):
+    """Some rows of a topic or table, and their copies, which do not name all their owners."""
+
+    place: int | str
+    cause: Cause
+    writer: bytes = b""
+    """The digest of a query's definition, or a pipeline's group if that is known."""
+    extents: tuple[Extent, ...] | None = None
+    """Where they are, or ``None`` while more are being written."""
+    prefixes: tuple[str, ...] | None = None
+    """``None`` until they are declared. Then what precedes the person's key in theirs, or empty if they are nobody's."""
+
+
+Link = TopicLink | QueryLink | Mirror | Declaration | Unowned
+_L = TypeVar("_L", bound=Link)
 _decode: Final = msgspec.json.Decoder(Link).decode
 
 
 def key_of_link(link: Link) -> bytes:
-    """Return a link's KV key. A query that is created and deleted again and again has only one."""
+    """Return a link's KV key, which does not depend on the fields that change."""
     if isinstance(link, QueryLink):
         link = msgspec.structs.replace(link, revision=0)
+    elif isinstance(link, Declaration):
+        link = Declaration(link.writer)
+    elif isinstance(link, Unowned):
+        link = Unowned(link.place, link.cause, link.writer)
     return _PREFIX + hashlib.blake2b(msgspec.json.encode(link), digest_size=16).digest()
+
+
+def stored_version(store: KvStateMachine, link: _L) -> _L | None:
+    """Return the stored link that has the same key as this one, if any. Raises ``KvDamaged``."""
+    entry = store.get(key_of_link(link))
+    return None if entry is None else msgspec.json.decode(entry.value, type=type(link))
 
 
 def is_stored(store: KvStateMachine, link: Link) -> bool:

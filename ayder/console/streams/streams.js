@@ -143,6 +143,8 @@ function progress(info) {
       into.topic && ["Output topic", topicLink(into.topic)],
       into.late && ["Topic for late records", topicLink(into.late)],
       table && ["Output KV namespace", h("a", { href: `#/keys/${encodeURIComponent(table)}` }, table)],
+      info.person && ["Fields with people's keys", info.person.join(", ") || "None"],
+      info.undeclared && ["Undeclared for erasures", `${info.undeclared.join(", ")}: an erasure that reaches this is refused`],
       info.watermark_ms !== null && ["Watermark", dateTime(info.watermark_ms, { exact: true })],
       maxAhead !== null && ["Times that close no window", `Over ${duration(maxAhead)} ahead`],
       info.definition.future_times && ["Future times", "Close windows"],

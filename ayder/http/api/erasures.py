@@ -1,10 +1,10 @@
-"""The response about an erasure."""
+"""The responses about erasures."""
 
 from __future__ import annotations
 
-from typing import Annotated, NotRequired
+from typing import Annotated, NotRequired, TypedDict
 
-from ayder.http.api.fields import Administered
+from ayder.http.api.fields import Administered, Ok
 
 
 class Erasure(Administered):
@@ -17,5 +17,22 @@ class Erasure(Administered):
     archive_done: Annotated[bool | None, "Whether the data is gone from the archive"]
     archive_warning: NotRequired[Annotated[str, "Present if the bucket keeps old versions, which may hold the data"]]
     waiting_for: NotRequired[Annotated[str, "What keeps the leader from finishing: a pinned snapshot, or its log store"]]
-    incomplete: NotRequired[Annotated[str, "Why the erasure will never be done, and what to do about it"]]
-    warnings: NotRequired[Annotated[list[str], "What a new erasure may leave, and who had not read its tombstones"]]
+    incomplete: NotRequired[Annotated[str, "Which outputs the erasure has left out, so that it will never be done"]]
+    warnings: NotRequired[Annotated[list[str], "Who had not read a new erasure's tombstones"]]
+
+
+class UnknownOutput(TypedDict):
+    """A topic or table whose owners are unknown."""
+
+    topic: NotRequired[str]
+    table: NotRequired[str]
+    remedy: str
+
+
+class UnknownOutputs(Ok):
+    outputs: list[UnknownOutput]
+    has_erased: Annotated[bool, "Whether the cluster has had an erasure"]
+
+
+class Declared(Ok):
+    person: list[str]

@@ -9,6 +9,7 @@ from __future__ import annotations
 from typing import Annotated, Final, Literal, NotRequired, TypedDict
 
 from ayder.http.api.annotations import OneOf
+from ayder.http.api.erasures import UnknownOutput
 from ayder.http.api.fields import Duplicate, LocalRead, Offset, Partition
 from ayder.model.errors import ErrorCode
 
@@ -63,6 +64,7 @@ class _Details(LocalRead, total=False):
     filter: Annotated[dict[str, str], "The queue's filter, which the request would have replaced"]
     combined_filter: Annotated[dict[str, str], "A filter that selects the records of that one and of the request's"]
     mistakes: list[Mistake]
+    outputs: list[UnknownOutput]
     epoch: Annotated[str | None, "The topic's current epoch"]
     expired: Annotated[bool, "Whether the key has expired"]
     duplicate: Duplicate

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import logging
+import shlex
 from collections.abc import Collection, Iterator, Sequence
 from typing import Final
 
@@ -11,10 +12,12 @@ import attrs
 from ayder.broker.cleaning.erasure_streams import UncheckedRows
 from ayder.broker.state.machine import StateMachine
 from ayder.http.access.query_scopes import may_see_query
+from ayder.http.api import erasures as api
 from ayder.http.authentication.auth import DESCRIBE, Principal
 from ayder.model.errors import AyderError, ErrorCode
-from ayder.streams.continuous.erasure_notes import Reason, Unchecked
-from ayder.streams.erasing.readers import Lagging, Reader
+from ayder.streams.continuous.erasing.planning import Problem, Unknown
+from ayder.streams.continuous.erasing.readers import Lagging, Reader
+from ayder.streams.continuous.erasing.routes import Place
 
 logger = logging.getLogger("ayder.eraser")
 
@@ -30,21 +33,6 @@ _ERASED_UNCONVERTED: Final = (
 _NOT_SEARCHED: Final = (
     "an erased tombstone may not have been read by {}, whose backlog could not be searched to its end; "
     "check any copy that they keep outside ayder"
-)
-_MAY_BE_INCOMPLETE: Final = (
-    "the continuous query {} cuts off table keys over 380 bytes and leaves key fields out of its rows; if it has such rows, "
-    "they cannot be checked, and the erasure's status will have `incomplete` instead of becoming done"
-)
-_REASONS: Final = {
-    Reason.RECORDS_GONE: "its rows have other keys, and some of their records have been deleted",
-    Reason.TOO_MANY: "its rows have other keys, and there are too many to search",
-    Reason.INDISTINCT: "some of its rows cannot be told from other people's",
-    Reason.JOINED: "a pipeline has joined the erased data into its rows",
-    Reason.UNKNOWN: "a pipeline of an earlier release has written its rows",
-}
-_UNCHECKED_ADVICE: Final = (
-    "If such an output has the person's keys, name the topic in topics, or the rows in stored. Otherwise delete it, build it "
-    "again from its source, and repeat the erasure"
 )
 
 
@@ -72,38 +60,74 @@ class ErasureMessages:
                 logger.warning("%s", text.format(_listed(readers)))
                 yield text.format(self._visible(readers))
 
-    def may_be_incomplete(self, query: str) -> str:
-        return _MAY_BE_INCOMPLETE.format(self._query_name(query))
-
-    def spared(self, topic: str) -> str:
-        """Only an administrator can erase from all topics, so the name is not hidden."""
-        return (
-            f"records in the topic {topic!r} have an erased key, but were kept, because a query or pipeline has given that key "
-            "to copies of other records; if they are the person's, name the topic in topics"
+    def undeclared(self, unknown: Sequence[Unknown]) -> AyderError:
+        """Return the error for an erasure that could reach these outputs."""
+        problems = [f"{self._output_name(item.place)} {self._remedy(item)}" for item in unknown[:_MAX_NAMED]]
+        message = (
+            f"nothing was erased, because it is not known whose some rows are: {'; '.join(problems)}. Then repeat the request, "
+            'or send "partial":true (--partial) to erase the rest now'
         )
+        return AyderError(ErrorCode.UNDECLARED_OUTPUT, message, outputs=self.visible_outputs(unknown[:_MAX_NAMED]))
 
-    def incomplete(self, outputs: Sequence[Unchecked], reports: Collection[UncheckedRows] = ()) -> str:
-        """Return why an erasure will never be done, or an empty string if it has checked everything."""
+    def visible_outputs(self, unknown: Sequence[Unknown]) -> list[api.UnknownOutput]:
+        outputs: list[api.UnknownOutput] = []
+        for item in unknown:
+            if name := self._visible_name(item.place):
+                remedy = self._remedy(item)
+                outputs.append(
+                    {"table": name, "remedy": remedy} if isinstance(item.place, str) else {"topic": name, "remedy": remedy}
+                )
+        return outputs
+
+    def _remedy(self, item: Unknown) -> str:
+        if not (name := self._visible_name(item.place)):
+            return "needs the attention of an administrator"
+        sources = ", ".join(map(self._output_name, item.sources)) or "a topic that is not erased"
+        match item.problem:
+            case Problem.UNDECLARED:
+                command = f"ayder erase {'--declare-table' if isinstance(item.place, str) else '--declare'} {name}"
+                choices = " or ".join(map(shlex.quote, item.choices))
+                return (
+                    f"is undeclared: run `{command} --person FIELD` if {choices or 'a field'} holds people's keys, "
+                    f"or else `{command} --no-person`"
+                )
+            case Problem.NOT_IN_KEY:
+                return (
+                    "has rows of an earlier release whose keys do not show whose they are: wait until they and their copies "
+                    "have expired, or delete them"
+                )
+            case Problem.MERGED:
+                return f"also gets records under their own keys from {sources}: name that in topics too, or name this output"
+            case Problem.COPIES:
+                return f"has copies, which belong to their keys in {sources}: name that in topics too"
+
+    def incomplete(self, left_out: Sequence[Place], reports: Collection[UncheckedRows]) -> str:
+        """Return why an erasure will never be done, or an empty string if it has covered everything."""
         problems = []
-        if outputs:
-            listed = "; ".join(f"{self._output_name(item.output)}, as {_REASONS[item.reason]}" for item in outputs[:_MAX_NAMED])
-            more = f"; and {len(outputs) - _MAX_NAMED:,} more" if len(outputs) > _MAX_NAMED else ""
-            problems.append(f"copies of the erased records may remain in {listed}{more}. {_UNCHECKED_ADVICE}")
+        if left_out:
+            listed = ", ".join(map(self._output_name, left_out[:_MAX_NAMED]))
+            more = f" and {len(left_out) - _MAX_NAMED:,} more" if len(left_out) > _MAX_NAMED else ""
+            problems.append(f"copies of the erased records may remain in {listed}{more}. Declare them, and repeat the erasure")
         if reports:
             problems.append(self._cut_off_rows(reports))
         return ". Also, ".join(problems)
 
-    def _output_name(self, output: int | str) -> str:
-        if isinstance(output, str):
-            return f"the table {self._table_name(output)}"
-        topic = self._state.catalogue.by_id.get(output)
-        if topic is None:
-            return "a topic that has been deleted since"
-        return f"the topic {repr(topic.name) if self._principal.allows(DESCRIBE, topic.name) else _HIDDEN}"
+    def _visible_name(self, place: Place) -> str:
+        """Return the name of a table, or of a topic that may be deleted. It is empty if the token may not see it."""
+        if isinstance(place, str):
+            return place if self._principal.allows("admin") or self._principal.allows("kv", place) else ""
+        catalogue = self._state.catalogue
+        topic = catalogue.by_id.get(place)
+        name = dict(catalogue.deleted).get(place, "") if topic is None else topic.name
+        return name if name and self._principal.allows(DESCRIBE, name) else ""
+
+    def _output_name(self, place: Place) -> str:
+        name = self._visible_name(place)
+        return f"the {'table' if isinstance(place, str) else 'topic'} {repr(name) if name else _HIDDEN}"
 
     def _cut_off_rows(self, reports: Collection[UncheckedRows]) -> str:
         tables = ", ".join(
-            f"{report.rows:,} in the table {self._table_name(report.namespace)} of query {self._query_name(report.stream)}"
+            f"{report.rows:,} in {self._output_name(report.namespace)} of query {self._query_name(report.stream)}"
             for report in reports
         )
         return (
@@ -126,10 +150,6 @@ class ErasureMessages:
 
     def _query_name(self, name: str) -> str:
         return repr(name) if self._may_see_query(name) else _HIDDEN
-
-    def _table_name(self, namespace: str) -> str:
-        is_visible = self._principal.allows("admin") or self._principal.allows("kv", namespace)
-        return repr(namespace) if is_visible else _HIDDEN
 
 
 def _by_kind(readers: set[Reader], unread_text: str, unconverted_text: str) -> Iterator[tuple[str, set[Reader]]]:

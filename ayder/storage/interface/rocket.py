@@ -6,7 +6,7 @@ Times are log times in milliseconds, and the *size* of a record is that of its v
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Collection, Sequence
 from typing import Any, Protocol
 
 from ayder.model.cached_runs import CachedRun
@@ -52,6 +52,9 @@ class RocketRecords(Protocol):
 
     def delete_before(self, offset: int) -> tuple[int, int]:
         """Drop the records before ``offset``, and return their count and their size."""
+
+    def erase(self, offset: int, keys: Collection[bytes]) -> int:
+        """Empty the records with these keys in the first batch at or after ``offset``. Return the offset that follows it."""
 
     def end(self) -> None:
         """Drop all records for good, and release their memory."""

@@ -32,6 +32,7 @@ from crc32c import crc32c
 
 from ayder.model.errors import CorruptLog, DamagedSegment
 from ayder.model.joined_runs import JoinedRecords
+from ayder.model.owners import ENCODED_OWNER
 from ayder.model.records import partition_of, topic_of
 from ayder.model.runs import HEADERS, KEYS, TIMESTAMPS, Run, encode_run, with_erased_sizes
 
@@ -174,6 +175,13 @@ class Chunk:
         if not self.flags & KEYS:
             return []
         return list(map(BytesIO(self._metadata[1]).read, self._column(KEYS)))  # three times as fast as slicing
+
+    def owner_columns(self) -> tuple[list[bytes], list[bytes]]:
+        """Return the records' keys and encoded headers, without a column that cannot matter to an erasure."""
+        blobs = self._metadata[1]
+        if ENCODED_OWNER not in blobs:
+            return self.keys(), []
+        return self.keys(), list(map(BytesIO(blobs[sum(self._column(KEYS)) :]).read, self._column(HEADERS)))
 
     def _values(self) -> bytes:
         return self._decompress(self._values_at, len(self.data))

@@ -136,7 +136,7 @@ def holds_erased(segment: SealedSegment, mask: Mask) -> bool:
         if not mask:
             return False
         chunks = _covered_chunks(segment, mask)
-        return any(mask.erased_among(chunk.uid, chunk.base_offset, chunk.keys()) for chunk in chunks)
+        return any(mask.erased_among(chunk.uid, chunk.base_offset, *chunk.owner_columns()) for chunk in chunks)
     indexed = _IndexedRuns(segment)
     since_pause = 0
     for frame in segment.frames():

@@ -9,7 +9,8 @@ from typing import Any
 import pytest
 
 from ayder.model.commands import KV_PUT, encode_block
-from ayder.model.erasure import Erasure, digest_of
+from ayder.model.erasure import Erasure
+from ayder.model.owners import digest_of
 from ayder.model.records import Record
 from ayder.model.runs import Run, encode_records
 from ayder.storage.interface import EntryKind, ErasingLogStore, LogEntry, Mask

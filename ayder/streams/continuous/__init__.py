@@ -10,11 +10,9 @@ read.
 * ``watermark`` advances a query's watermark, also for idle partitions. ``producer_clocks`` decides which times it sees, and
   ``upstream`` makes it wait for the queries and pipelines that write the sources.
 * ``late_records`` copies the records that the watermark has passed, and ``time_warnings`` explains why they were late.
-* ``erasure_fence`` stops a query before it would write erased data, and ``memory_guard`` before it would exhaust the node's
-  memory.
+* ``memory_guard`` stops a query before it would exhaust the node's memory.
 * ``migration`` converts what earlier releases have stored.
-* ``erasure`` removes erased keys from a query's state and table. ``key_fields`` and ``mirrors`` decide which fields hold them,
-  and ``erasure_notes`` passes that on.
+* ``erasing`` gives rows their owners, and removes those of erased keys.
 * ``pipelines`` has the marks of SQL pipelines, and ``deletion_chains`` refuses the chains that would lose deletions.
 * ``missing_fields`` warns of the fields that later versions of a schema lack.
 

@@ -47,11 +47,13 @@ class BufferedEvent(Struct, order=True, gc=False):
     partition: int
     matched: bool = False
     """Whether the event has matched at least once."""
+    owners: bytes = b""
+    """The encoded headers that name the record's owners, if it has any."""
 
     @property
     def held_bytes(self) -> int:
         """Estimated memory use, in bytes."""
-        return _EVENT_BYTES + len(self.body) + len(self.record_key or b"")
+        return _EVENT_BYTES + len(self.body) + len(self.record_key or b"") + len(self.owners)
 
 
 class JoinBuffer:

@@ -1,8 +1,8 @@
 """The stored form of a continuous join: one entry for each *event*, which is a record that waits for a match, and the metadata.
 
-An event is stored as ``(side, join key, event time, offset, body, matched, partition)``. It also includes its record's key, so
-that it can be deleted when that key is erased. The key is encoded as decimal places of the offset. Events that releases before
-0.5.0 stored have no partition, and those of 0.1.0 no key.
+An event is stored as ``(side, join key, event time, offset, body, matched, partition[, owners])``. It also includes its record's
+key, so that it can be deleted when that key is erased. The key is encoded as decimal places of the offset. Events that releases
+before 0.5.0 stored have no partition, and those of 0.1.0 no key.
 
 The decimal places are a 1, so that even an empty key has one, and then three digits for each byte. For example, offset 42 with
 the key ``b"ab"`` (bytes 97 and 98) is stored as ``42.1097098``.
@@ -44,7 +44,8 @@ def encode_event(event: BufferedEvent) -> bytes:
         key_digits = "".join(map(_DIGITS_OF_BYTE.__getitem__, event.record_key))
         offset_and_key = Decimal(f"{event.offset}.1{key_digits}")
 
-    return pack((event.side, event.written_key, event.time_ms, offset_and_key, event.body, event.matched, event.partition))
+    fields = (event.side, event.written_key, event.time_ms, offset_and_key, event.body, event.matched, event.partition)
+    return pack((*fields, event.owners) if event.owners else fields)
 
 
 def decode_event(number: int, state: bytes) -> BufferedEvent:
@@ -52,7 +53,7 @@ def decode_event(number: int, state: bytes) -> BufferedEvent:
     key = key_of_values(key_parts(written_key))  # normalised for comparison, unlike ``written_key``
     offset, record_key = _split_offset_and_key(offset_and_key)
     partition = newer_fields[0] if newer_fields else 0
-    return BufferedEvent(time_ms, number, side, key, written_key, offset, body, record_key, partition, matched)
+    return BufferedEvent(time_ms, number, side, key, written_key, offset, body, record_key, partition, matched, *newer_fields[1:])
 
 
 def _split_offset_and_key(stored: int | Decimal) -> tuple[int, bytes | None]:

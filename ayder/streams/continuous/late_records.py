@@ -20,6 +20,7 @@ import attrs
 from ayder.model.copied_headers import LATE_PREFIX, copied_headers
 from ayder.model.origin import Origin, origin_in
 from ayder.model.records import TOMBSTONE_HEADER, Record
+from ayder.model.runs import encode_headers
 from ayder.streams.continuous.steps import MAX_STEP_BYTES, LateCopy
 from ayder.streams.continuous.watermark import PartitionWatermarks
 from ayder.streams.machine import Batch
@@ -125,8 +126,8 @@ def _position_of(batch: Batch, index: int) -> RecordPosition:
     return RecordPosition(batch.source, batch.partition, batch.first_offset + index)
 
 
-def labelled_record(copy: LateCopy, topic_name: str, topic_id: int) -> Record:
-    """Return the record to write for a late record of this topic."""
+def labelled_record(copy: LateCopy, topic_name: str, topic_id: int, owners: bytes) -> Record:
+    """Return the record to write for a late record of this topic. ``owners`` are the encoded headers that name those."""
     record = copy.record
     assert isinstance(record.headers, tuple)
     origin = origin_in(record.headers) or Origin(topic_id, copy.log_time_ms)  # so that the copy is decoded like the original
@@ -139,4 +140,4 @@ def labelled_record(copy: LateCopy, topic_name: str, topic_id: int) -> Record:
         (f"{LATE_PREFIX}offset", b"%d" % copy.offset),
         (f"{LATE_PREFIX}watermark", b"%d" % copy.watermark_ms),
     ]
-    return Record(record.value, record.key, tuple(headers), record.timestamp_ms)
+    return Record(record.value, record.key, encode_headers(headers) + owners, record.timestamp_ms)

@@ -34,7 +34,6 @@ class UpsertingQuery(CopyingQuery):
         """``reason`` is that of the running query. Without it, as in a preview, a record over a limit is only counted."""
         super().__init__(spec, codec)
         self._reason = reason
-        self.takes_keys = True
         self.merges_by_timestamp = False  # the record that was appended last wins, whatever its producer's clock says
         self.without_key = Omissions(explain=False)
         """The rows that were left out since the operator was built, because their key is missing or too long."""
@@ -122,4 +121,5 @@ class UpsertingQuery(CopyingQuery):
             table_key=key if len(key) <= MAX_TABLE_KEY_BYTES else None,
             has_record_key=True,
             timestamp_ms=row_timestamp(batch.times[index]),
+            sources=batch.if_owned(index),
         )

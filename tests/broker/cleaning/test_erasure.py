@@ -254,7 +254,7 @@ async def test_a_queue_skips_the_erased_records(tmp_path: Path) -> None:
     ("body", "status"),
     [
         ({}, 400), ({"keys": ["a"]}, 400), ({"topics": "*"}, 400), ({"keys": [""], "topics": "*"}, 400),
-        ({"keys": ["a"], "topics": ["absent"]}, 404), ({"keys": ["a"], "topics": ["fast"]}, 400),
+        ({"keys": ["a"], "topics": ["absent"]}, 404),
         ({"keys": ["a"] * 101, "topics": "*"}, 400), ({"stored": [{"namespace": "", "key": "a"}]}, 400),
         ({"stored": [{"namespace": "n", "key": ""}]}, 400),
     ],
@@ -273,7 +273,6 @@ async def test_an_unknown_erasure_is_not_found(refusing: Client) -> None:
 @pytest.fixture
 async def refusing() -> Any:
     async with running() as client:
-        await client.post("/broker/topics", {"name": "fast", "partitions": 1, "storage": "rocket"})
         yield client
 
 

@@ -14,6 +14,7 @@ from tests.support.memory_kv import memory_kv
 
 COMMAND_HASHES = {
     "batch-head": "570a2d7ae8816b37",
+    "begin-owners": "9349e8ed7587cdc3",
     "claim-partitions": "61058a051b7a980e",
     "commit-offsets": "82bf9e80b7aa714a",
     "correct-clock-uncounted": "afe28b1153a9b5e5",
@@ -26,6 +27,7 @@ COMMAND_HASHES = {
     "delete-stream": "93fffa61d1284529",
     "delete-topic": "b9108498941ac940",
     "erase": "0cedcc0307ff819e",
+    "erase-owned": "a014d492d4afbbf8",
     "erase-with-copies": "3851809b443149a9",
     "erasing-step": "7942cf6b1cda1a30",
     "grow-topic": "173e8ff578eb1217",

@@ -14,12 +14,13 @@ from ayder.broker.writing import retries
 from ayder.broker.writing.erased_copies import Copy, without_erased
 from ayder.http.handlers.transaction_plan import Plan
 from ayder.model.commands import Erase
-from ayder.model.erasure import Erasure, digest_of
+from ayder.model.erasure import Erasure
+from ayder.model.owners import digest_of
 from ayder.model.records import Record
 from ayder.model.runs import Run, encode_records
 from tests.broker.manual_writer import broker_by_hand, persist, take
 from tests.broker.segmented_node import node_on_disk
-from tests.streams.stream_requests import COUNT, put
+from tests.streams.stream_requests import DECLARED_COUNT, put
 from tests.support.clocks import Clocks
 from tests.support.erasure import KEY, VALUE, erased, holding
 from tests.support.in_process import running
@@ -304,7 +305,7 @@ async def test_an_erasure_covers_a_dead_letter_topic_that_is_created_while_it_st
 async def test_queries_stay_suspended_until_an_erasure_that_timed_out_is_applied(tmp_path):
     async with node_on_disk(tmp_path) as client:
         await client.post("/broker/topics", {"name": "t", "partitions": 1})
-        await put(client, "q", {**COUNT, "source": {"topic": "t", "partition": 0}})
+        await put(client, "q", {**DECLARED_COUNT, "source": {"topic": "t", "partition": 0}})
         streams = client.node.streams
         await until(lambda: streams._tasks)
         async with in_one_go(client):

@@ -422,6 +422,19 @@ def test_if_one_queue_stops_all_do(tasks, echo):
 
 # -- erasure --
 @pytest.mark.slow
+def test_a_task_can_erase_its_own_key(tasks):
+    @tasks.task(retry_on=())
+    def delete_account(user):
+        tasks.erase(user, timeout=0)
+
+    tasks.deploy()
+    delete_account.using(key="ann").enqueue("ann")
+    drain(tasks)
+    assert list(tasks.queue().list_jobs("dead")) == []
+    assert list(tasks.client.topic(tasks.queue().topic).read(skip_erased=True)) == []
+
+
+@pytest.mark.slow
 def test_erase_reaches_results_failures_and_running_jobs(tasks, echo, calls, monkeypatch):
     started, may_finish = threading.Event(), threading.Event()
 

@@ -205,11 +205,9 @@ async def test_an_erasure_reaches_the_other_teams_copies_without_naming_them(tmp
 async def test_an_incomplete_erasure_names_only_the_teams_own_queries_and_tables(monkeypatch, tmp_path):
     reports = [SimpleNamespace(rows=1, namespace=f"{team}-n", stream=f"{team}-s") for team in TEAMS]
     monkeypatch.setattr(erase, "unchecked_rows", lambda *_: reports)
-    monkeypatch.setattr(erase, "tables_without_key_fields", lambda *_: ["red-s", "blue-s"])
     async with shared_node(tmp_path) as (operator, red):
         erasure = await red.post("/broker/erase", {"keys": ["k"], "topics": ["red-t"]})
         status = await red.get(f"/broker/erase/{erasure['id']}")
-        assert len(erasure["warnings"]) == 2
         assert "'red-n' of query 'red-s'" in status["incomplete"]
         assert "blue" not in json.dumps([erasure, status])
 

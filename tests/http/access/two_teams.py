@@ -75,7 +75,7 @@ CLUSTER = {
 LISTS = {
     "GET /broker/topics", "GET /broker/groups", "GET /broker/queues", "GET /schedules", "GET /streams", "GET /kv", "GET /schemas",
 }  # fmt: skip
-FILTERED = {"GET /broker/groups/{group}", "GET /broker/erase/{id}"}
+FILTERED = {"GET /broker/groups/{group}", "GET /broker/erase/{id}", "GET /broker/erase/outputs"}
 """The routes that describe something shared, and leave out the other team's part. Each has a test of its own."""
 
 _WITHOUT_BODY = (
@@ -119,6 +119,7 @@ REQUESTS = {
         {"keys": ["x"], "topics": ["red-t", "TEAM-t"]},
         {"stored": [{"namespace": "red-n", "key": "x"}, {"namespace": "TEAM-n", "key": "x"}]},
     ],
+    "PUT /broker/erase/outputs": [{"topic": "TEAM-out", "person": []}, {"table": "TEAM-n", "person": []}],
     "POST /broker/commit": [COMMIT],
     f"PUT {MEMBER}": [
         {"topics": "TEAM-t"},

@@ -91,7 +91,7 @@ async def test_an_erasure_removes_the_groups_whose_key_contains_the_erased_key(t
     async with node_on_disk(tmp_path) as client:
         for name in ("ann", "bob"):
             await client.post(f"/broker/topics/t/produce?key={name}", {"tag": {"ids": [name]}})
-        await put(client, "q", BY_TAG | {"into": {"kv": "out"}})
+        await put(client, "q", BY_TAG | {"into": {"kv": "out"}, "person": ["tag"]})
         steps = (await until_read(client, "q"))["steps"]
         await client.post("/broker/erase", {"keys": ["ann"], "topics": ["t"]})
         await until(lambda: client.node.broker.state.streams.by_name["q"].seq > steps)

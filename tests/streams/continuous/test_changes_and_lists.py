@@ -125,8 +125,8 @@ async def test_an_erased_key_leaves_lists_and_running_windows(tmp_path):
     async with running(**SETTINGS, storage__data_dir=str(tmp_path)) as client:
         for user in (ANN, "bob"):
             await produce_keyed(client, "clicks", user, {"user": user, "k": 1, "n": user, "at": 0})
-        await put(client, "changes", COUNT | {"into": CHANGES})
-        await put(client, "lists", LISTS | {"source": COUNT["source"], "into": {"kv": "lists"}})
+        await put(client, "changes", COUNT | {"into": CHANGES, "person": ["user"]})
+        await put(client, "lists", LISTS | {"source": COUNT["source"], "person": ["n"], "into": {"kv": "lists"}})
         for name in ("changes", "lists"):
             await until_read(client, name)
         await erased(client, await erase(client, "clicks"))

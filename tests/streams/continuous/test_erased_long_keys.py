@@ -1,17 +1,22 @@
 """An erasure finds the rows whose keys a continuous query has shortened, and the rows from a deleted topic."""
 
 import json
+from contextlib import contextmanager
 from itertools import product
+from unittest.mock import patch
 from urllib.parse import quote
 
 import pytest
 import trio
 import trio.testing
 
+from ayder.broker.writing import proposer
 from ayder.kv.commands import namespace_prefix
 from ayder.streams.continuous import copying_query
+from ayder.streams.continuous.erasing import fence
 from ayder.streams.continuous.steps import key_of, table_key_of_fields, truncate_key
 from tests.streams.erased_keys import frequent_polling  # noqa: F401  (a fixture)
+from tests.streams.erasing.chains import declare
 from tests.streams.stream_requests import put, put_stored, suspended, until_read
 from tests.support.lives import node_on_disk
 from tests.support.soak import in_soak
@@ -24,6 +29,13 @@ def write_keys_by_rules(monkeypatch, rules):
     """Make queries cut off long keys of several fields, if a release with these rules did."""
     if rules < 6:
         monkeypatch.setattr(copying_query, "table_key_of_fields", lambda fields: truncate_key(key_of(fields).encode()))
+
+
+@contextmanager
+def without_owners():
+    """Let queries write their rows as they do below feature level 10."""
+    with patch.object(proposer, "LEVEL_10", 99), patch.object(fence, "LEVEL_10", 99):
+        yield
 
 
 def emails(client, table="users"):
@@ -44,15 +56,17 @@ async def test_only_the_row_of_the_erased_key_is_deleted(prefix, key_fields, sel
             line = {"key": prefix + name, "json": {"id": prefix + name, "page": LONG, "email": f"{name}@"}}
             await client.post("/broker/topics/t/produce-ndjson?format=records", line)
         into = {"kv": "users", "partition_by": key_fields}
-        await put_stored(
-            client, "q", {"source": {"topic": "t"}, "into": into, "transform": {"left_fields": selected}, "rules": rules}
-        )
-        await until_read(client, "q")
+        with without_owners():
+            await put_stored(
+                client, "q", {"source": {"topic": "t"}, "into": into, "transform": {"left_fields": selected}, "rules": rules}
+            )
+            await until_read(client, "q")
+        await declare(client, ["id"], table="users")
         assert len(emails(client)) == 2
 
         await client.call("DELETE", "/broker/topics/t", ok=200)
         await client.post("/broker/erase", {"keys": [prefix + "ann"], "topics": ["t", "never"]}, ok=404)
-        await client.post("/broker/erase", {"keys": [prefix + "ann"], "topics": ["t"]})
+        await client.post("/broker/erase", {"keys": [prefix + "ann"], "topics": ["t"], "partial": True})
         await until(lambda: len(emails(client)) < 2)
         assert emails(client) == ["bob@"]
 
@@ -77,7 +91,7 @@ SAMPLE = [(1, "record"), (3, "id"), (5, "no key field"), (6, "no key field")]
 
 async def erase_and_wait(client, keys):
     """Return the response to an erasure, and its status once every member has finished."""
-    begun = await client.post("/broker/erase", {"keys": keys, "topics": ["t"]})
+    begun = await client.post("/broker/erase", {"keys": keys, "topics": ["t"], "partial": True})
     with trio.fail_after(20):
         while not all((status := await client.get(f"/broker/erase/{begun['id']}"))["members"].values()):
             await trio.sleep(0.02)
@@ -101,16 +115,19 @@ async def test_an_erasure_is_done_only_if_no_row_of_the_key_remains(rules, selec
     async with node_on_disk(tmp_path) as client:
         keys = await produce_users(client, KEY_LENGTHS)
         tables = {f"q{number}": layout for number, layout in enumerate(LAYOUTS)}
-        for name, layout in tables.items():
-            into = {"kv": name, "partition_by": layout}
-            await put_stored(
-                client, name, {"source": {"topic": "t"}, "into": into, "transform": {"left_fields": selected}, "rules": rules}
-            )
+        with without_owners():
+            for name, layout in tables.items():
+                into = {"kv": name, "partition_by": layout}
+                await put_stored(
+                    client, name, {"source": {"topic": "t"}, "into": into, "transform": {"left_fields": selected}, "rules": rules}
+                )
+            for name in tables:
+                await until_read(client, name)
         for name in tables:
-            await until_read(client, name)
             assert len(emails(client, name)) == 2 * len(keys)
+            await declare(client, ["id"], table=name)
 
-        begun, status = await erase_and_wait(client, keys)
+        _, status = await erase_and_wait(client, keys)
 
         may_be_unchecked = set()
         for name, layout in tables.items():
@@ -120,12 +137,10 @@ async def test_an_erasure_is_done_only_if_no_row_of_the_key_remains(rules, selec
             is_reported = f"table {name!r}" in status.get("incomplete", "")
             assert emails(client, name).count("bob@") == len(keys), layout
             assert "ann@" not in emails(client, name) or is_reported, layout
-            only_id_is_cut = layout[-1] == "id" and "page" not in layout
-            assert is_reported == (name in may_be_unchecked and not (only_id_is_cut and "id" in selected)), layout
+            assert is_reported == (name in may_be_unchecked), layout
             if selected is None or "id" in selected:
                 assert "ann@" not in emails(client, name), layout
         assert status["done"] == (not may_be_unchecked)
-        assert {warning.split("'")[1] for warning in begun.get("warnings", [])} == may_be_unchecked
 
 
 OLD_QUERY = {
@@ -141,8 +156,10 @@ async def test_an_incomplete_erasure_stays_so_and_succeeds_when_repeated_as_advi
     write_keys_by_rules(monkeypatch, 5)
     async with node_on_disk(tmp_path) as client:
         keys = await produce_users(client, [3])
-        await put_stored(client, "q", OLD_QUERY)
-        await until_read(client, "q")
+        with without_owners():
+            await put_stored(client, "q", OLD_QUERY)
+            await until_read(client, "q")
+        await declare(client, ["id"], table="users")
         begun, _ = await erase_and_wait(client, keys)
         await client.call("DELETE", "/streams/q", ok=200)
 

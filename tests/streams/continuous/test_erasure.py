@@ -10,11 +10,12 @@ from typing import Any
 import pytest
 import trio
 
-from ayder.model.erasure import Erasure, digest_of
+from ayder.model.erasure import Erasure
+from ayder.model.owners import digest_of
 from ayder.schemas.decoding import Decode, JsonCodec
 from ayder.streams.aggregation.aggregates import accumulator
-from ayder.streams.continuous.erased_values import ErasedKeys, clean_accumulator
-from ayder.streams.continuous.erasure import StateEraser
+from ayder.streams.continuous.erasing.query_state import StateEraser
+from ayder.streams.continuous.erasing.values import ErasedKeys, clean_accumulator
 from ayder.streams.continuous.plan import build_query
 from ayder.streams.continuous.spec import StreamQuery, read_stream
 from ayder.streams.continuous.state_codec import unpack
@@ -28,7 +29,7 @@ from tests.streams.erased_keys import (
     frequent_polling,  # noqa: F401 - a fixture
     produce_keyed,
 )
-from tests.streams.stream_requests import COUNT, JOIN, produce, put, records, table, until_read
+from tests.streams.stream_requests import DECLARED_COUNT, JOIN, produce, put, records, table, until_read
 from tests.support.erasure import erased, holding
 from tests.support.in_process import Client, running
 from tests.support.three_nodes import three_nodes
@@ -48,7 +49,7 @@ async def clicks(client: Client, *users: str, at: int) -> None:
 @pytest.mark.slow
 async def test_erasure_deletes_only_the_groups_and_rows_of_the_erased_key(client: Client, tmp_path: Path) -> None:
     await clicks(client, ANN, "bob", at=10)
-    await put(client, "c", COUNT)
+    await put(client, "c", DECLARED_COUNT)
     await clicks(client, ANN, "bob", "bob", at=120)  # the first window is closed, the second one open
     await until_read(client, "c", lambda status: status["rows_out"] == 2)
     assert f"user={ANN}@100" in await table(client, "counts") and holding(tmp_path, ANN.encode())
@@ -69,7 +70,7 @@ async def test_erasure_deletes_only_the_groups_and_rows_of_the_erased_key(client
 @pytest.mark.parametrize("state", ["paused", "failed"])
 async def test_erasure_applies_to_a_query_that_is_not_running(client: Client, tmp_path: Path, state: str) -> None:
     await clicks(client, ANN, "bob", at=10)
-    await put(client, "c", COUNT)
+    await put(client, "c", DECLARED_COUNT)
     await until_read(client, "c")
     if state == "paused":
         await client.post("/streams/c/pause")
@@ -111,7 +112,7 @@ async def test_pairing_resumes_at_the_right_partner_after_an_erasure(
     client: Client, monkeypatch: pytest.MonkeyPatch, erased_topic: str
 ) -> None:
     """The record has more partners than fit in a step. It, or some of them, paired or not, are erased between steps."""
-    monkeypatch.setattr("ayder.streams.continuous.erasure.MAX_STEP_CHANGES", 3)
+    monkeypatch.setattr("ayder.streams.continuous.erasing.query_state.MAX_STEP_CHANGES", 3)
     monkeypatch.setattr("ayder.streams.continuous.join.MAX_STEP_CHANGES", 4)
     monkeypatch.setattr("ayder.streams.continuous.runner.MAX_STEP_CHANGES", 4)
     names = [ANN if number % 3 == 0 else f"u{number}" for number in range(30)]
@@ -156,7 +157,7 @@ async def test_erasure_reaches_every_member(tmp_path: Path) -> None:
     async with three_nodes(tmp_path, storage__preallocate_bytes=0) as cluster:
         leader = await cluster.settle()
         await clicks(leader, ANN, "bob", at=10)
-        await put(leader, "c", COUNT)
+        await put(leader, "c", DECLARED_COUNT)
         await until_read(leader, "c")
         await erased(leader, await erase(leader, "clicks"))
         assert holding(tmp_path, ANN.encode(), WHERE.encode()) == []
@@ -171,7 +172,7 @@ async def test_a_pending_erasure_is_applied_after_a_restart(tmp_path: Path, monk
     with monkeypatch.context() as patched:
         async with running(**SETTINGS, storage__data_dir=str(tmp_path)) as client:
             await clicks(client, ANN, "bob", at=10)
-            await put(client, "c", COUNT)
+            await put(client, "c", DECLARED_COUNT)
             await until_read(client, "c")
             await client.post("/admin/snapshot")
             patched.setattr(StateEraser, "run", lambda _self: trio.sleep_forever())

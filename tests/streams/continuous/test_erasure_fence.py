@@ -5,20 +5,20 @@ import trio
 import trio.testing
 
 from ayder.model.commands import Erase
-from ayder.model.erasure import digest_of
-from ayder.streams.continuous.erasure import StateEraser
+from ayder.model.owners import digest_of
+from ayder.streams.continuous.erasing.query_state import StateEraser
 from ayder.streams.continuous.row_check import RowCheck
 from ayder.streams.continuous.runner import StreamRunner
 from ayder.streams.continuous.supervisor import StreamSupervisor
 from tests.streams.erased_keys import ANN, SETTINGS, erase, frequent_polling, produce_keyed  # noqa: F401 - a fixture
-from tests.streams.stream_requests import COUNT, JOIN, put, until_read
+from tests.streams.stream_requests import DECLARED_COUNT, JOIN, put, until_read
 from tests.support.erasure import erased
 from tests.support.in_process import running
 from tests.support.waiting import until
 
 pytestmark = pytest.mark.slow
 QUERIES = {
-    "first": COUNT,
+    "first": DECLARED_COUNT,
     "second": {"source": {"topic": "counts"}, "into": {"topic": "copy"}},
     "join": JOIN,
 }
@@ -49,7 +49,7 @@ async def test_only_the_readers_of_an_erased_topic_load_their_state_again(client
     for erasure, readers in (
         ({"keys": [ANN], "topics": ["other"]}, set()),
         ({"stored": [{"namespace": "app", "key": ANN}]}, set()),
-        ({"keys": [ANN], "topics": ["counts"]}, {"second"}),
+        ({"keys": [ANN], "topics": ["copy", "counts", "clicks"]}, {"first", "second"}),
         ({"keys": [ANN], "topics": ["clicks"]}, {"first", "second"}),
         ({"keys": [ANN], "topics": ["r"]}, {"join"}),
     ):
@@ -73,10 +73,10 @@ async def test_a_step_that_was_computed_before_an_erasure_is_not_proposed(client
 
     await produce_keyed(client, "clicks", ANN, {"user": ANN, "at": 0})
     if step != "first":
-        await put(client, "s", COUNT)
+        await put(client, "s", DECLARED_COUNT)
         await until_read(client, "s")
     monkeypatch.setattr(owner, name, delayed)
-    await put(client, "s", COUNT)
+    await put(client, "s", DECLARED_COUNT)
     if step == "erasing":
         await erase(client, "clicks")
     await produce_keyed(client, "clicks", ANN, {"user": ANN, "at": 1})

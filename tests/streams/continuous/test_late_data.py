@@ -37,7 +37,7 @@ async def test_a_copy_has_the_key_headers_timestamp_and_position_of_its_record()
         status = await until_read(client, "q")
         [copy] = await copies(client)
         assert (copy["key"], copy["value"], copy["timestamp_ms"]) == ("ann", '{"at": 60}', 5)
-        del copy["headers"]["ayder-first-written"]
+        del copy["headers"]["ayder-first-written"], copy["headers"]["ayder-owner"]
         assert copy["headers"] == {
             "device": "7",
             "ayder-late-topic": "clicks",
@@ -153,7 +153,7 @@ async def test_erasure_covers_the_late_topic(tmp_path):
         await send(
             client, *[record(key, b'{"at":%d}' % at) for key, at in [(b"x", 250), (b"ann", 1), (b"bob", 2)]], topic="clicks"
         )
-        await put(client, "q", KEEPS_LATE)
+        await put(client, "q", KEEPS_LATE | {"person": []})
         await until_read(client, "q")
         await client.post("/broker/erase", {"keys": ["ann"], "topics": ["clicks"]})
         assert await records(client, "late") == [{"at": 2}]

@@ -42,8 +42,8 @@ async def query(client, name, source, into, **more):
     await until_read(client, name)
 
 
-async def pipeline(client, source, into, *, key_field=None, described="tombstones=skipped", checks=(), ok=200):
-    """Send the transaction with which a pipeline would copy a topic. Without ``described``, it is of an earlier release."""
+async def pipeline(client, source, into, *, key_field=None, described="tombstones=skipped&owners=1", checks=(), ok=200):
+    """Send the transaction with which a pipeline would copy a topic. Without ``owners=1``, it is of an earlier release."""
     await client.post("/broker/topics", {"name": into, "partitions": 1})
     produced = []
     partition = 0
@@ -52,12 +52,18 @@ async def pipeline(client, source, into, *, key_field=None, described="tombstone
         row = {"topic": into, "key": record["key"], "value": record["value"], "timestamp_ms": record["timestamp_ms"]}
         if key_field:
             row["key"] = str(key_field(json.loads(record["value"])))
+        if key_field or ("owners=1" in described and "ayder-owner" in record.get("headers", {})):
             row["headers"] = {"sql-source": f"{source} {record['partition']} {record['offset']}"}
         produced.append({"produce": row})
     if not produced:
         return None
     commit = {"commit": {"topic": source, "group": into, "partition": partition, "offset": 0}}
-    operations = [*produced, commit, *({"check": {"topic": topic, "last_erasure": 0}} for topic in checks)]
+    last_erasures = {topic: (await client.get(f"/broker/topics/{topic}")).get("last_erasure", 0) for topic in checks}
+    operations = [
+        *produced,
+        commit,
+        *({"check": {"topic": topic, "last_erasure": last}} for topic, last in last_erasures.items()),
+    ]
     rows = "labelled" if key_field else "same-key-and-time"
     headers = {b"ayder-pipeline": f"into={into}&rows={rows}&{described}".encode()} if described else {}
     body = {"operations": operations, "pipeline": {"records": len(produced), "dead_letters": 0}}
@@ -75,6 +81,24 @@ async def dead_letters(client, source, into):
 
 async def begin(client, key, *names, topics=None):
     return await client.post("/broker/erase", {"keys": [str(key)], "topics": topics or names or ["orders"]})
+
+
+async def refused(client, key, *names, topics=None):
+    """Return the remedy for each output that stops an erasure."""
+    error = await client.post("/broker/erase", {"keys": [str(key)], "topics": topics or names or ["orders"]}, ok=409)
+    assert error["error"] == "undeclared_output"
+    return {output.get("topic") or f"kv.{output['table']}": output["remedy"] for output in error["outputs"]}
+
+
+async def declare(client, person, ok=200, **output):
+    return (await client.call("PUT", "/broker/erase/outputs", {**output, "person": person}, ok=ok)).json()
+
+
+async def expire(client, topic, *, keep=0):
+    """Delete all but the last ``keep`` records of each partition, as retention would."""
+    for partition in (await client.get(f"/broker/topics/{topic}"))["partitions"]:
+        before = max(0, partition["high_watermark"] - keep)
+        await client.post("/broker/delete-before", {"topic": topic, "partition": partition["partition"], "before_offset": before})
 
 
 async def erase(client, key, *names, topics=None):

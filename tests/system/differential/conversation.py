@@ -175,6 +175,8 @@ POST /admin/snapshot
 POST /broker/erase?encoding=hex {"keys":["k"],"topics":"*"}
 POST /broker/erase {"keys":["k"],"topics":["jobs"]}
 GET /broker/erase/<id>
+GET /broker/erase/outputs
+PUT /broker/erase/outputs {"topic":"jobs","person":[]}
 PUT /broker/queue/jobs/q/limits {"concurrency":2}
 PUT /broker/queue/jobs/q/filter {"key_prefix":"k"}
 POST /broker/queue/jobs/q/hold {"for_ms":1000}

@@ -34,7 +34,7 @@ ADDED = {"GET /ha/nodes": "healthy"}
 ADDED_HEADERS = set()
 REMOVED = {"assignment=": "assigned"}
 """The same for fields that only the newest release has."""
-NEW_ROUTES = []
+NEW_ROUTES = ["/broker/erase/outputs"]
 """Patterns for the requests that the newest release has no route for."""
 REJECTED = []
 """Patterns for the requests that now get 400, and that the newest release accepted."""

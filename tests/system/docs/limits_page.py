@@ -50,8 +50,7 @@ from ayder.schemas.protobuf import protoc
 from ayder.schemas.protobuf import values as protobuf_values
 from ayder.streams import machine, scheduler, spec
 from ayder.streams.aggregation.aggregates import MAX_LISTED
-from ayder.streams.continuous import group_state, record_search, steps
-from ayder.streams.erasing import tracing
+from ayder.streams.continuous import group_state, steps
 from ayder.streams.fields import elements, expressions
 from ayder.streams.queries import query_machine
 from tests.system.docs.pages import DOCS
@@ -216,8 +215,6 @@ TABLES = {
         count("Secrets of a webhook", webhook_settings._MAX_SECRETS),
         count("`key_fields` of a webhook", webhook_settings._MAX_KEY_FIELDS),
         count("Records that an erasure or a redrive searches", bounded_search.MAX_RECORDS),
-        count("Copies with other keys that an erasure removes", record_search.MAX_FOUND),
-        count("Rows that an erasure searches in a deleted query's table", tracing.MAX_TABLE_ROWS),
         count("Record keys, and also KV keys, in an [erasure](http/topics.md#erasure)", erase._MAX_KEYS),
         count("Erasures whose status is kept", erasure.MAX_ERASURES),
     ],

@@ -139,6 +139,15 @@ def erase_in_many_partitions(api, topics, everything, keys):
     return erase_request(api, "*" if everything else names, keys, 1, 8, erasure_finishes(api))
 
 
+@case("PUT /broker/erase/outputs", fields=Range(64))
+def declare_output(api, fields):
+    name = api.shared_topic(records=1)
+    query = {"source": {"topic": name}, "aggregate": {"group_by": ["user"]}, "into": {"kv": "declared"}}
+    api.ok("PUT", "/streams/declared", query)
+    api.ok("POST", "/streams/declared/pause")
+    return Request("/broker/erase/outputs", {"table": "declared", "person": ["user"] * fields})
+
+
 # -- administration -------------------------------------------------------------------------------------------------
 @case("POST /admin/sealed/gc", max_age_ms=COUNT, max_bytes=COUNT)
 def collect_segments(api, max_age_ms, max_bytes):

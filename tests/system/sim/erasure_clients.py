@@ -20,8 +20,9 @@ import attrs
 from ayder.broker.reading import record_reader
 from ayder.model.commands import LEVEL_3, QUEUE_OPS, CommitOffset, CommitOffsets, CreateTopic, PutQueue, QueueSettings, Retention
 from ayder.model.entries import LogIndex, NodeId
-from ayder.model.erasure import Erasure, digest_of
+from ayder.model.erasure import Erasure
 from ayder.model.errors import AyderError, CorruptLog
+from ayder.model.owners import digest_of
 from ayder.model.queue_ops import QUEUE_HEAD, QueueOp, QueueOpKind, encode_op
 from ayder.model.records import Record
 from ayder.model.runs import Run, encode_records

@@ -868,6 +868,7 @@ def daily(group_by, *measures):
         "source": {"topic": "sales"},
         "window": {"type": "tumbling", "size_ms": DAY_MS, "time_field": "at"},
         "aggregate": {"group_by": group_by, "measures": [{"op": op, "field": "amount", "as": op} for op in measures]},
+        "person": [field for field in group_by if field == "user"],
     }
 
 
@@ -923,7 +924,7 @@ class FilteredRows(TableRows):
 
 
 class RekeyedRows(Query):
-    """An erasure has to search for the copies, because each sale has the key of its hundred."""
+    """Each sale has the key of its hundred, and so names its owner."""
 
     in_ci, in_soak = 2000, 500_000
     definition: ClassVar = {"source": {"topic": "sales"}, "into": {"topic": "output", "kv": "last", "partition_by": "hundred"}}

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import logging
 import re
+import secrets
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import suppress
 from typing import Final, NamedTuple
@@ -33,6 +34,7 @@ from ayder.config.settings import TopicsConfig
 from ayder.model.commands import QUEUE_OPS, RUN, Condition, EndsAt, Guard, LeasesHeld
 from ayder.model.errors import AyderError, ErrorCode
 from ayder.model.origin import FIRST_WRITTEN, Origin, origin_in
+from ayder.model.owners import NONCE_BYTES, OWNER, owners_in, owners_of_copy, sealed
 from ayder.model.queue_ops import QUEUE_HEAD, QueueOp, QueueOpKind, encode_op
 from ayder.model.records import NO_VALUES, TOMBSTONE_HEADER, Record, partition_of, partition_uid
 from ayder.model.redriven import FIRST_JOB, FROM_PRODUCER, ONLY_FOR
@@ -63,7 +65,7 @@ _FIRST_POSITION: Final = re.compile(r"([0-9a-f]{16}) ([0-9]{1,5}) ([0-9]{1,18}) 
 _FIRST_JOB: Final = re.compile(rb"([0-9]{1,5}) ([0-9]{1,18})")
 _ORIGIN: Final = frozenset((FIRST_POSITION, TOPIC, TOPIC_CREATED, PARTITION, OFFSET, GROUP, ATTEMPTS, REASON))
 _DELIVERY: Final = frozenset((DELIVER_AFTER_MS, DELIVER_AT, ONLY_FOR))
-_NOT_COPIED: Final = _DELIVERY | _ORIGIN | {FROM_PRODUCER, FIRST_WRITTEN, FIRST_JOB}
+_NOT_COPIED: Final = _DELIVERY | _ORIGIN | {FROM_PRODUCER, FIRST_WRITTEN, FIRST_JOB, OWNER}
 _MAX_DIGITS: Final = 18
 _REDRIVE_SUFFIX: Final = ".redrive"
 _MAX_GROUP_CHARACTERS: Final = 128 - len(_REDRIVE_SUFFIX)
@@ -216,6 +218,21 @@ def _redrive_partition(letter: LeasedRecord, topic: Topic, *, by_key: bool) -> i
     return hashed % count if was_placed_by_key or original >= count else original
 
 
+def _owner_headers(salt: bytes, record: LeasedRecord, topic_id: int) -> bytes:
+    """Return the encoded headers that give a copy the owners that a record has in this topic. One that has none needs none."""
+    own = encode_headers([header for header in record.headers if header[0] == OWNER])
+    if not salt or not (record.key or own):
+        return b""
+    return sealed(salt, secrets.token_bytes(NONCE_BYTES), [owners_of_copy(salt, topic_id, record.key, own, keeps_key=True)])[0]
+
+
+def _owners_beyond_key(salt: bytes, letter: LeasedRecord, topic_id: int) -> tuple[tuple[str, bytes], ...]:
+    """Return a dead letter's owner headers, unless it goes back to the topic in which its key says the same."""
+    own = tuple([header for header in letter.headers if header[0] == OWNER])
+    is_plain = owners_in(salt, encode_headers(own)) == owners_of_copy(salt, topic_id, letter.key, b"", keeps_key=True)
+    return () if is_plain else own
+
+
 def _ranges(held: Sequence[LeasedRecord]) -> Iterator[tuple[int, int, int, int]]:
     """Merge consecutive records of the same lease into (partition, first offset, count, lease) ranges, keeping their order."""
     if not held:
@@ -252,12 +269,14 @@ class DeadLetterWriter:
         """Like ``dead_letter_topic``, before a write. Erasures then reach that topic even after the queue is deleted."""
         with preparing():
             target = await self.dead_letter_topic(queue.settings.dead_letter, origin)
-            link = TopicLink(origin.topic_id, target.topic_id, Rows.UNCHANGED)
-            with suppress(KvDamaged):  # a damaged KV store must not stop the queue, and a later dead letter stores the link
-                if not is_stored(self._state.kv, link):
-                    await store_link(self._proposer, link, Purpose.PROGRESS)
-        await self._proposer.until_searched(origin.topic_id)
+        await self._link(origin.topic_id, target)
         return target
+
+    async def _link(self, source_id: int, target: Topic) -> None:
+        link = TopicLink(source_id, target.topic_id, Rows.UNCHANGED)
+        with preparing(), suppress(KvDamaged):  # a damaged KV store must not stop the queue, and a later move stores the link
+            if not is_stored(self._state.kv, link):
+                await store_link(self._proposer, link, Purpose.PROGRESS)
 
     async def move_to_dead_letter(
         self, queue: Queue, origin: Topic, held: Sequence[tuple[LeasedRecord, int]], reason: str
@@ -275,6 +294,7 @@ class DeadLetterWriter:
         self, queue: Queue, origin: Topic, target: Topic, held: Sequence[tuple[LeasedRecord, int]], reason: str
     ) -> list[tuple[int, Record]]:
         """Build a dead letter for each (record, attempts) pair, and return each with its partition number in ``target``."""
+        salt = await self._proposer.owner_salt()
         records = []
         time_slice = TimeSlice()
         for letter, attempts in held:
@@ -293,7 +313,8 @@ class DeadLetterWriter:
             if letter.first_job and not letter.origin:  # a dead letter's header refers to another topic
                 headers.append((FIRST_JOB, b"%d %d" % letter.first_job))
             number = target.default_partition(letter.key, letter.partition)
-            records.append((number, Record(letter.value, letter.key, encode_headers(headers), letter.timestamp_ms)))
+            encoded = encode_headers(headers) + _owner_headers(salt, letter, origin.topic_id)
+            records.append((number, Record(letter.value, letter.key, encoded, letter.timestamp_ms)))
             await time_slice.next_if_over()  # hashing a long key takes half a millisecond
         return records
 
@@ -318,8 +339,11 @@ class DeadLetterWriter:
         receiver = self._state.queues.by_name.get((target.topic_id, group))
         by_key = receiver is not None and (receiver.settings.order == BY_KEY or receiver.is_for_consumers)
         dead = self._state.catalogue.by_id.get(queue.topic_id)
+        if any(letter.origin.get(TOPIC) != target.name for letter in chosen):
+            await self._link(queue.topic_id, target)
         for letter in chosen:
             headers = tuple((name, value) for name, value in letter.headers if name not in _NOT_COPIED)
+            headers += _owners_beyond_key(self._state.erasures.owner_salt, letter, target.topic_id)
             if letter.origin.get(TOPIC) == target.name:
                 headers += ((ONLY_FOR, group.encode()), *self._first_written(letter, target))
                 # The original partition means nothing if the letter came from a deleted topic with the same name.

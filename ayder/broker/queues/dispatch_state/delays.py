@@ -13,6 +13,7 @@ from typing import Final
 from ayder.formats.rfc3339 import parse_time
 from ayder.model.errors import AyderError, ErrorCode
 from ayder.model.origin import FIRST_WRITTEN
+from ayder.model.owners import OWNER
 from ayder.model.redriven import DEAD_PREFIX, FIRST_JOB, FROM_PRODUCER, ONLY_FOR
 from ayder.model.runs import decode_headers
 
@@ -36,7 +37,7 @@ def accepted_headers(headers: Iterable[tuple[str, bytes]]) -> list[tuple[str, by
     Delays are rewritten in the form that ``delivery_of`` reads. The header ``ONLY_FOR``, which restricts a record to one
     group, is removed: a worker may forward a record with all its headers, and every group must receive the new record. A
     forwarded dead letter keeps its headers, but is marked with ``FROM_PRODUCER``, so that no redrive trusts them.
-    ``FIRST_WRITTEN`` and ``FIRST_JOB`` are removed too, because the new record is an original, and is validated as one.
+    ``FIRST_WRITTEN``, ``FIRST_JOB`` and ``OWNER`` are removed too, because the new record is an original.
     """
     accepted = []
     for name, value in headers:
@@ -45,7 +46,7 @@ def accepted_headers(headers: Iterable[tuple[str, bytes]]) -> list[tuple[str, by
             accepted.append((lower, _checked_delay(value.strip())))
         elif lower == DELIVER_AT:
             accepted.append((lower, _checked_time(value.strip())))
-        elif name not in (ONLY_FOR, FROM_PRODUCER, FIRST_WRITTEN, FIRST_JOB):
+        elif name not in (ONLY_FOR, FROM_PRODUCER, FIRST_WRITTEN, FIRST_JOB, OWNER):
             accepted.append((name, value))
     if any(name.startswith(DEAD_PREFIX) for name, _ in accepted):
         accepted.append((FROM_PRODUCER, b""))

@@ -40,6 +40,7 @@ _ENDPOINTS: Final = {
 }
 QUEUE_PROBLEMS: Final = "/broker/queues?problems=1&limit=1000&forward=1"
 _PROBLEM_LISTS: Final = {"queues": QUEUE_PROBLEMS, "groups": "/broker/groups?problems=1&limit=1000&forward=1"}
+_UNKNOWN_OUTPUTS: Final = "/broker/erase/outputs?forward=1"
 
 
 def add_arguments(parser: argparse.ArgumentParser) -> None:
@@ -124,6 +125,9 @@ def _inspect_node(options: Options) -> dict[str, Any]:
                 status, body = get(url, path, node.target.token, timeout_s=timeout_s)
                 if status == 200:
                     data[name] = json.loads(body)[name]
+            status, body = get(url, _UNKNOWN_OUTPUTS, node.target.token, timeout_s=timeout_s)
+            if status == 200:
+                data["unknown_outputs"] = json.loads(body)
         with suppress(AyderError):
             data["undecided_topics"] = list(_undecided_topics(node))
     if "nodes" in data:

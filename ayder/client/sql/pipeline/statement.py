@@ -131,6 +131,7 @@ class Statement:
         self.may_set_key = False
         """Whether a row may have another key than its record."""
         self.may_set_time = False
+        self.columns: list[str] = []
 
         self._database = database
         self._connection = database.connection
@@ -253,6 +254,7 @@ class Statement:
         setters = {name.lower() for name in columns}.intersection(settable)
         if not self.references and not self.tables:
             setters &= assigned
+        self.columns = result.columns
         self.may_set_key |= "_key" in setters
         self.may_set_time |= "_timestamp" in setters
 

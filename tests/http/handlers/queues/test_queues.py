@@ -296,6 +296,7 @@ async def test_the_last_failed_attempt_creates_a_dead_letter_that_can_be_redrive
         assert (facts["dead"], facts["ready"], facts["in_flight"], facts["delayed"], facts["oldest_ms"]) == (2, 0, 0, 0, None)
         dead = [one for number in range(8) for one in (await client.get(f"/broker/topics/t.dead/{number}/records"))["messages"]]
         assert values(dead) == ["bad", "worse"] and {one["key"] for one in dead} == {"k"}
+        del dead[1]["headers"]["ayder-owner"]
         assert dead[1]["headers"] == {
             "ayder-dead-topic": "t", "ayder-dead-partition": "0", "ayder-dead-offset": "1", "ayder-dead-group": "g",
             "ayder-dead-attempts": "2", "ayder-dead-reason": "smtp down",

@@ -87,7 +87,7 @@ class Jobs(Feature):
             queue = self.client.queue(TOPIC, group)
             await queue.configure(order=order, max_attempts=model.MAX_ATTEMPTS, dead_letter=DEAD, backoff=[])
         query = {"source": {"topic": TOPIC}, "aggregate": {"group_by": ["user"]}, "into": {"kv": self.table}}
-        await self.api("PUT", "/streams/counts", query)
+        await self.api("PUT", "/streams/counts", {**query, "person": ["user"]})
 
     async def recreate(self):
         await self.collect_dead_letters()

@@ -53,7 +53,7 @@ class Queries(Feature):
         self.table = f"clicks-{next(self.app.numbers)}"
         self.counts = Counter(click["user"] for clicks in self.retained for click in clicks)
         query = {"source": {"topic": "clicks"}, "aggregate": {"group_by": ["user", "tags"]}, "into": {"kv": self.table}}
-        await self.api("PUT", "/streams/clicks-by-user", query)
+        await self.api("PUT", "/streams/clicks-by-user", {**query, "person": ["user"]})
 
     async def replace_aggregate(self):
         await self.api("DELETE", "/streams/clicks-by-user")

@@ -38,7 +38,6 @@ class Tables(Feature):
         self.rows = {}
         self.secrets = {key: self.new_secret() for key in KEYS}
         self.partitions = 2
-        self.joined_into = []
         await self.client.topic(NAME).create(self.partitions, retention={"ttl_ms": HALF_HOUR_MS, "keep_unfinished": True})
         await self.client.kv(NAME).keep_latest(NAME)
         await self.client.topic(LARGE).create(2, retention={"ttl_ms": HALF_HOUR_MS, "keep_unfinished": True})
@@ -116,8 +115,7 @@ class Tables(Feature):
 
     async def erase(self):
         key = self.random.choice(KEYS)
-        topics = [NAME, *self.joined_into]
-        erasure = await self.api("POST", "/broker/erase", {"keys": [key], "topics": topics, "force": True})
+        erasure = await self.api("POST", "/broker/erase", {"keys": [key], "topics": [NAME], "force": True})
         await self.app.erasure_began()
         self.rows.pop(key, None)
         secret, self.secrets[key] = self.secrets[key], self.new_secret()
@@ -130,13 +128,11 @@ class Tables(Feature):
         source, output = self.client.topic(name), self.client.topic(f"{name}.out")
         for topic in (source, output):
             await topic.create(1)
-        # An erasure cannot find the table's rows in the output. So only a hash is written, and `erase` vouches for that topic.
-        self.joined_into.append(output.name)
         query = f"select account, sha256(a._value) as digest from {name} left join kv.{NAME} a on account = a._key"
 
         with patch.object(Worker, "start", start_inline):
             async with self.app.connect() as client, trio.open_nursery() as nursery:
-                nursery.start_soon(partial(client.sql_into, query, into=output.name, group=name))
+                nursery.start_soon(partial(client.sql_into, query, into=output.name, group=name, person=[]))
                 expected = []
                 for change in (self.write, self.random.choice([self.erase, self.app.restart]), self.write):
                     await change()
@@ -147,7 +143,6 @@ class Tables(Feature):
                 nursery.cancel_scope.cancel()
 
         assert [record.json() async for record in output.read()] == expected
-        self.joined_into.remove(output.name)
         for topic in (source, output):
             await topic.delete()
         for key in (f"{name}/{name}", f"{name}/{name}/kv.{NAME}"):

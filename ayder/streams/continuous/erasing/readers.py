@@ -303,9 +303,9 @@ async def _backlogs_by_topic(broker: Broker, topic_ids: set[int]) -> dict[int, l
                 offsets[uid] = min(source.next_offset - 1, offsets.get(uid, source.next_offset))  # a join may read it twice
         for topic_id in topic_ids.intersection(last_read):
             into = decode_spec(stream.spec).into
-            makes_tombstones = into.by_record_key and into.topic is not None
-            reader = Reader(True, stream.name, topics[topic_id].name, makes_tombstones)
-            backlogs[topic_id].append(_Unread(reader, last_read[topic_id]))
+            if into.topic is not None:  # the erasure itself removes the key from a table
+                reader = Reader(True, stream.name, topics[topic_id].name, makes_tombstones=into.by_record_key)
+                backlogs[topic_id].append(_Unread(reader, last_read[topic_id]))
         await time_slice.next_if_over()
 
     for topic_id in topic_ids.intersection(topics):

@@ -1,34 +1,34 @@
 """Finds erased record keys in the table rows and stored groups of a continuous query.
 
 A user can *erase* a record key, such as the customer id ``ann``. A query may have copied that id into its *table* (the KV
-namespace that it writes rows to) or into its groups. ``erasure.py`` scans both, and uses these functions on each entry:
+namespace that it writes rows to) or into its groups. These functions examine each entry of both:
 
 * A row or group that has ``ann`` in one of its key fields is deleted.
 * Other groups lose only the values that equal ``ann``, for example in a ``distinct`` count. Sums stay as they are, because the
   origin of their values is not tracked.
 * Other rows lose such values from the results of ``list``, ``first``, ``last``, ``min`` and ``max``.
 
-This applies only to the fields that hold the record key (``key_fields.py``), so each field has its own ``ErasedKeys``.
+This applies only to the declared fields (``declarations.py``), so each field has its own ``ErasedKeys``.
 """
 
 from __future__ import annotations
 
 import re
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from decimal import Decimal
 from typing import Any, Final
 
 import msgspec
 
-from ayder.model.erasure import Erasure, digest_of
-from ayder.schemas.decoding import Decode, JsonCodec
-from ayder.schemas.errors import Undecodable
+from ayder.model.erasure import Erasure
+from ayder.model.owners import SCOPE_BYTES, digest_of, split_owners
 from ayder.streams.aggregation.json_rows import encode, stored_text_of, text_of
 from ayder.streams.continuous.group_state import key_values_of
 from ayder.streams.continuous.spec import StreamJoin, StreamQuery, key_paths
 from ayder.streams.fields.expressions import MISSING, getter
 from ayder.streams.fields.field_names import field_names, measure_names
 
+_decode: Final = msgspec.json.Decoder(float_hook=Decimal).decode
 _KEY_FIELD: Final = re.compile(rb"((?:[^|\\]|\\.)*)(?:\||$)")  # one field of a row's key: "|" separates fields, "\" escapes
 _ESCAPED: Final = re.compile(rb"\\(.)")
 _SHOW_VALUES: Final = frozenset({"first", "last", "list", "min", "max"})
@@ -58,11 +58,6 @@ class ErasedKeys:
         for erasure in erasures:
             self._by_salt.setdefault(erasure.salt, set()).update(erasure.digests)
 
-    @classmethod
-    def of_keys(cls, keys: Iterable[bytes]) -> ErasedKeys:
-        salt = b""
-        return cls([Erasure(0, 0, salt, tuple(digest_of(salt, key) for key in keys), ends={})])
-
     def __bool__(self) -> bool:
         return bool(self._by_salt)
 
@@ -71,47 +66,73 @@ class ErasedKeys:
 
     def matches_value(self, value: Any) -> bool:
         """Return whether a field's value equals an erased key, either as written or in the normalised form that row keys use."""
-        if value is None:
-            return False
-        spellings = {text_of(value), stored_text_of(value)}  # such as "7.0" and "7"
-        return any(self.matches(text.encode()) for text in spellings)
+        return any(map(self.matches, _spellings(value)))
 
-    def matches_any(self, values: Iterable[Any]) -> bool:
-        """Return whether one of these key fields equals an erased key, or is an array or object that contains one."""
-        unchecked = list(values)
-        while unchecked:
-            value = unchecked.pop()
-            if isinstance(value, msgspec.Raw):
-                unchecked.append(msgspec.json.Decoder(float_hook=Decimal).decode(value))
-            elif isinstance(value, list):
-                unchecked += value
-            elif isinstance(value, dict):
-                unchecked += [*value, *value.values()]
-            elif self.matches_value(value):
-                return True
-        return False
+    def matches_any(self, value: Any) -> bool:
+        """Return whether a key field equals an erased key, or is an array or object that contains one."""
+        return any(map(self.matches, texts_in(value)))
+
+
+class ErasedOwners:
+    """The owners that several erasures name."""
+
+    def __init__(self, erasures: Iterable[Erasure]) -> None:
+        self._scopes: dict[bytes, list[set[int]]] = {}
+        for erasure in erasures:
+            scopes = erasure.scopes
+            for digest in erasure.digests:
+                self._scopes.setdefault(digest, []).append(scopes)
+
+    def matches(self, owners: bytes) -> bool:
+        return any(
+            int.from_bytes(owner[:SCOPE_BYTES]) in scopes
+            for owner in split_owners(owners)
+            for scopes in self._scopes.get(owner[SCOPE_BYTES:], ())
+        )
+
+
+def _spellings(value: Any) -> list[bytes]:
+    if value is None:
+        return []
+    return [text.encode(errors="surrogatepass") for text in {text_of(value), stored_text_of(value)}]  # such as "7.0" and "7"
+
+
+def texts_in(value: Any) -> Iterator[bytes]:
+    """Yield a value as a key could spell it, or else everything that an array or object contains."""
+    unvisited = [value]
+    while unvisited:
+        value = unvisited.pop()
+        if isinstance(value, msgspec.Raw):
+            unvisited.append(_decode(value))
+        elif isinstance(value, list):
+            unvisited += value
+        elif isinstance(value, dict):
+            unvisited += [*value, *value.values()]
+        else:
+            yield from _spellings(value)
 
 
 # -- table rows -----------------------------------------------------------------------------------------------------
-class _KeyFields(msgspec.Struct):
-    """The key fields within the JSON of a row. A grouping query writes ``group``, and a join writes ``key_parts``."""
-
-    group: dict[str, Any] = {}
-    key_parts: list[Any] = []
+def key_fields_of_row(row: bytes, spec: StreamQuery | StreamJoin) -> list[Any] | None:
+    """Return the values of the key fields in the row of a group or a join, or ``None`` if it is not such a query's."""
+    return _key_fields(decode_row(row), spec)
 
 
-_decode_key_fields: Final = msgspec.json.Decoder(_KeyFields, float_hook=Decimal).decode
+def _key_fields(row: dict[str, Any], spec: StreamQuery | StreamJoin) -> list[Any] | None:
+    if isinstance(spec, StreamJoin):
+        return parts if isinstance(parts := row.get("key_parts"), list) else None
+    group = row.get("group")
+    paths = spec.aggregate.group_by
+    # An old query has named the fields by their paths.
+    return list(group.values()) if isinstance(group, dict) and list(group) in (paths, field_names(paths)) else None
 
 
-def key_fields_of_row(row: bytes, group_names: Sequence[str]) -> list[Any]:
-    """Return the values of the key fields in the row of a group or a join."""
-    try:
-        fields = _decode_key_fields(row)
-    except (msgspec.MsgspecError, UnicodeDecodeError, RecursionError, ArithmeticError, ValueError):
-        return []  # not written by a query
-    if len(fields.group) == len(group_names):  # in the query's order, even if an old query has spelt their names differently
-        return list(fields.group.values())
-    return fields.key_parts or [fields.group.get(name) for name in group_names]
+def shown_values(row: bytes, spec: StreamQuery | StreamJoin) -> Iterator[tuple[str, bytes]]:
+    """Yield the path and the text of each field's value that a group's row shows."""
+    record = decode_row(row)
+    values = list(zip(stored_fields(spec), _key_fields(record, spec) or (), strict=False))
+    values += [(path, record.get(name)) for name, path in shown_fields(spec).items()]
+    return ((path, text) for path, value in values for text in texts_in(value))
 
 
 def split_key(key: bytes) -> list[bytes]:
@@ -129,7 +150,7 @@ def fields_of_truncated_key(key: bytes, row: bytes, paths: Sequence[str]) -> lis
     """
     complete_fields = split_key(key)[:-1]
     fields = [field.decode(errors="replace") for field in complete_fields]
-    record = _decode_row(row)
+    record = decode_row(row)
     for path in paths[len(complete_fields) :]:
         if path in record:  # a selected field is named by its whole path, as in {"user.id": 7}
             value = record[path]
@@ -141,7 +162,7 @@ def fields_of_truncated_key(key: bytes, row: bytes, paths: Sequence[str]) -> lis
 
 def clean_measures(row: bytes, in_measures: Mapping[str, ErasedKeys]) -> bytes | None:
     """Return a row without the erased keys in the named measures, or ``None`` if it needs no change."""
-    record = _decode_row(row)
+    record = decode_row(row)
     cleaned: dict[str, Any] = {}
     for name, erased in in_measures.items():
         result = record.get(name)
@@ -154,21 +175,11 @@ def clean_measures(row: bytes, in_measures: Mapping[str, ErasedKeys]) -> bytes |
     return encode(record | cleaned) if cleaned else None
 
 
-def may_be_cleaned_row(row: bytes, spec: StreamQuery | StreamJoin) -> bool:
-    """Return whether a row has the query's groups and measures, among them one that ``clean_measures`` may have changed."""
-    shown = shown_fields(spec)
-    if isinstance(spec, StreamJoin) or not shown:
-        return False
-    record = _decode_row(row)
-    group = record.get("group", {})
-    return isinstance(group, dict) and list(group) == field_names(spec.aggregate.group_by) and shown.keys() <= record.keys()
-
-
-def _decode_row(row: bytes) -> dict[str, Any]:
+def decode_row(row: bytes) -> dict[str, Any]:
     """Decode a row. Users can also write to a table, so a value that is not a JSON object counts as an empty one."""
     try:
-        record = JsonCodec(Decode()).decode(row)
-    except Undecodable:
+        record = _decode(row)
+    except (msgspec.MsgspecError, RecursionError, ArithmeticError, ValueError):
         return {}
     return record if isinstance(record, dict) else {}
 
@@ -180,7 +191,7 @@ def clean_group(entry: Any, in_key_fields: Sequence[ErasedKeys], measures: Seque
     ``measures`` has each of the query's aggregate functions, such as ``"distinct"``, with the keys to erase from its values.
     """
     key_values, start_ms, end_ms, last_ms, count, accumulators, *rest = entry  # ``rest`` only links to further entries
-    if any(erased.matches_any([value]) for erased, value in zip(in_key_fields, key_values_of(entry), strict=True)):
+    if any(erased.matches_any(value) for erased, value in zip(in_key_fields, key_values_of(entry), strict=True)):
         return None
     cleaned = [clean_accumulator(op, state, erased) for (op, erased), state in zip(measures, accumulators, strict=True)]
     return (key_values, start_ms, end_ms, last_ms, count, tuple(cleaned), *rest)

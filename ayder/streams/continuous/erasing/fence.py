@@ -5,6 +5,8 @@ that runs a query may hold those records in memory, so none of its *steps* (its 
 
 From the moment that an erasure of its input is proposed, the task is therefore *outdated*: it proposes nothing more, and is
 replaced by one that starts from the stored state. Erasures of other topics do not affect it.
+
+A task is also outdated if its rows lack their owners once the feature level allows them (``unowned.py``).
 """
 
 from __future__ import annotations
@@ -13,6 +15,7 @@ from ayder.broker.cleaning.erasure_streams import may_have_read
 from ayder.broker.state.machine import StateMachine
 from ayder.broker.state.streams import Stream
 from ayder.broker.writing.proposals import Proposals
+from ayder.model.commands import LEVEL_10
 
 
 class TaskOutdated(Exception):
@@ -26,10 +29,14 @@ class ErasureFence:
         self._state = state
         self._proposals = proposals
         self._stream = stream
+        self.lacks_owners = False
         self._checked_index = state.applied_index
         """The log index up to which erasures need not be examined again."""
 
     def is_outdated(self) -> bool:
+        if self.lacks_owners and self._state.level >= LEVEL_10:
+            return True
+
         # First, the erasures that have been applied since the last check, newest first.
         for erasure in reversed(self._state.erasures.known):
             if erasure.index <= self._checked_index:

@@ -6,9 +6,8 @@ An *erasure* removes the records with certain keys from a topic. A query that ha
 * its *events*, which are the records that a join has buffered while they wait for a match;
 * its *table*, the KV namespace to which it writes rows.
 
-Before the query continues, the leader scans these places. An event is deleted if its record has been erased, or a part of its
-join key is the erased key. ``erased_values.py`` and ``erased_rows.py`` have the rules for groups and rows. The erasure's note
-(``erasure_notes.py``) says which fields are left alone, because they do not hold the record key.
+Before the query continues, the leader scans those of them that the erasure concerns. An event is deleted if one of its owners is
+erased. ``values.py`` and ``table_rows.py`` have the rules for groups and rows.
 
 The changes are committed as *steps*, the query's numbered atomic updates. Every member therefore applies them, and any step
 computed from the older state is rejected. The last step stores a marker with the log index of the last erasure processed
@@ -41,17 +40,19 @@ from ayder.kv.commands import UNCHECKED_ROWS, namespace_prefix
 from ayder.kv.state_machine import KvStateMachine
 from ayder.model.commands import ErasingStep
 from ayder.model.erasure import Erasure
+from ayder.model.owners import owners_in, owners_of_copy
 from ayder.model.records import partition_uid
-from ayder.streams.continuous.erased_rows import RowCleaner
-from ayder.streams.continuous.erased_values import ErasedKeys, clean_accumulator, clean_group, stored_fields
-from ayder.streams.continuous.erasure_fence import ErasureFence
-from ayder.streams.continuous.erasure_notes import note_of
+from ayder.streams.continuous.erasing.fence import ErasureFence
+from ayder.streams.continuous.erasing.notes import note_of
+from ayder.streams.continuous.erasing.routes import writer_of
+from ayder.streams.continuous.erasing.table_rows import RowCleaner, in_declared_fields
+from ayder.streams.continuous.erasing.values import ErasedKeys, ErasedOwners, clean_accumulator, clean_group
 from ayder.streams.continuous.group_state import FIRST_SPILL, owners_of
 from ayder.streams.continuous.join import partners_of
 from ayder.streams.continuous.join_buffer import BufferedEvent, JoinBuffer
 from ayder.streams.continuous.join_state import JoinMetadata, decode_event
 from ayder.streams.continuous.plan import decode_spec
-from ayder.streams.continuous.spec import IntoKv, StreamJoin, StreamQuery, table_of
+from ayder.streams.continuous.spec import StreamJoin, StreamQuery, table_of
 from ayder.streams.continuous.state_codec import pack, unpack
 from ayder.streams.continuous.state_store import LogCommand, kv_command, operator_state, state_key, state_pages
 from ayder.streams.continuous.steps import MAX_STEP_CHANGES
@@ -106,36 +107,28 @@ class StateEraser:
         await self._step()
 
     async def _erase(self, spec: StreamQuery | StreamJoin, erasures: Sequence[Erasure]) -> None:
-        spared = [note_of(self.state, erasure).other_fields.get(self.stream.incarnation, ()) for erasure in erasures]
-        in_fields = {
-            path: ErasedKeys(erasure for erasure, paths in zip(erasures, spared, strict=True) if path not in paths)
-            for path in stored_fields(spec)
-        }
+        by_field = in_declared_fields(spec, writer_of(self.stream.spec), erasures)
+        for erasure in erasures:
+            if erasure.owned is None:  # it applies to every field that its note does not spare
+                for path in by_field.keys() - note_of(self.state, erasure).other_fields.get(self.stream.incarnation, ()):
+                    by_field[path].append(erasure)
+        in_fields = {path: ErasedKeys(of_field) for path, of_field in by_field.items()}
         if isinstance(spec, StreamJoin):
             await self._erase_from_events(spec, erasures, in_fields)
         elif spec.is_grouped and any(in_fields.values()):
             await self._erase_from_groups(spec, in_fields)
 
-        table = table_of(spec)
-        in_record_keys = self._record_keys(erasures, side=0)
-        if table is not None and (in_record_keys if spec.into.by_record_key else any(in_fields.values())):
-            cleaner = RowCleaner(spec, in_record_keys, in_fields)
-            await self._erase_from_table(table, cleaner)
+        if (table := table_of(spec)) is not None:
+            cleaner = RowCleaner(self.state, spec, erasures, in_fields, self.stream.topic_ids)
+            async for commands in cleaner.changes():
+                for command in commands:
+                    await self._add(command)
             if cleaner.unchecked:
                 await self._report(UncheckedRows(self.stream.name, table.namespace, cleaner.unchecked), erasures)
 
     def _record_keys(self, erasures: Sequence[Erasure], side: int) -> ErasedKeys:
         """Return the keys that are erased from one of the query's sources."""
         return ErasedKeys(erasure for erasure in erasures if side in self.stream.sides_of(erasure.key_topic_ids))
-
-    async def _erase_from_table(self, table: IntoKv, cleaner: RowCleaner) -> None:
-        for entries in state_pages(self.store, namespace_prefix(table.namespace)):
-            for entry in entries:
-                if (change := cleaner.change(entry)) is not None:
-                    await self._add(change)
-                if cleaner.in_measures:
-                    await trio.lowlevel.checkpoint()  # hashing all the values of a list is slow
-            await trio.lowlevel.checkpoint()
 
     async def _report(self, report: UncheckedRows, erasures: Sequence[Erasure]) -> None:
         """Store a report for each of ``erasures``, and delete the reports of erasures that are no longer tracked."""
@@ -185,7 +178,7 @@ class StateEraser:
     async def _erase_from_events(
         self, spec: StreamJoin, erasures: Sequence[Erasure], in_fields: Mapping[str, ErasedKeys]
     ) -> None:
-        """Delete the records that a join has buffered, if they have been erased or their join key is an erased key.
+        """Delete the records that a join has buffered, if they have been erased or a declared join key is erased.
 
         The oldest joins buffered records without their keys, so there is no telling whether those match. They are all deleted
         if they came from an erased topic.
@@ -197,7 +190,14 @@ class StateEraser:
             [topic_id for topic_id in self.stream.topic_ids if side in self.stream.sides_of({topic_id})] for side in (0, 1)
         ]
 
+        owners = ErasedOwners(erasures)
+        salt = self.state.erasures.owner_salt
+
         def is_erased(event: BufferedEvent) -> bool:
+            if owners_in(salt, event.owners):
+                return any(
+                    owners.matches(owners_of_copy(salt, topic_id, b"", event.owners)) for topic_id in topic_ids[event.side]
+                )
             if any((partition_uid(topic_id, event.partition), event.offset) in copies for topic_id in topic_ids[event.side]):
                 return True
             if any(erased.matches_value(part) for erased, part in zip(in_join_key, key_parts(event.written_key), strict=False)):
