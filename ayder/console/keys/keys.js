@@ -235,7 +235,7 @@ function keyEditor(namespace, key, read) {
   const ttl = new TtlField({ placeholder: "unchanged", hint: "Counts from now" });
   const persists = new SwitchField("Remove the expiry");
   persists.isConverted = true;
-  const editor = new EditForm([value.element, fieldRow(ttl, persists)], "Save", {
+  const editor = new EditForm([value.element, fieldRow(ttl), persists.element], "Save", {
     fields: { value, ttl, persists },
     read,
     describe: (current) => [

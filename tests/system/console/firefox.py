@@ -17,6 +17,9 @@ _PREFERENCES = {
     "marionette.port": 0,
     "network.dns.disabled": True,  # so that it contacts nothing but the test's own addresses
     "fission.autostart": False,
+    "browser.startup.page": 0,
+    "browser.newtabpage.enabled": False,
+    "nimbus.rollouts.enabled": False,
     "dom.ipc.processPrelaunch.enabled": False,
 }
 _KEYS = {"Enter": "\ue007", "Escape": "\ue00c", "Tab": "\ue004"}
