@@ -2,11 +2,13 @@
 
 import contextlib
 from collections import Counter
+from concurrent.futures import ThreadPoolExecutor
+from itertools import product
 from random import Random
 
 import pytest
 
-from ayder.client import Client, Message, NotFound
+from ayder.client import Client, NotFound
 from tests.support.soak import short_and_long
 from tests.support.waiting import HANG_S, wait_for
 from tests.system.cluster.local import Cluster
@@ -16,6 +18,7 @@ pytestmark = [pytest.mark.chaos, pytest.mark.slow]
 
 KINDS = ("python", "javascript-1", "javascript-2")
 PARTITIONS = 8
+WAVE = 25
 ORDINARY_NODE = {"storage__segment_bytes": 64 << 20, "storage__segment_blocks": 100_000, "logging__level": "info"}
 
 
@@ -42,15 +45,20 @@ def test_each_record_is_handled_once_and_in_order(tmp_path, count):
     ledger = tmp_path / "ledger"
     ledger.touch()
 
-    def send(number, partitions):
-        client.topic(f"tenant.{number}").send_batch([Message("x", partition=partition) for partition in partitions])
-        sent.update((f"tenant.{number}", partition) for partition in partitions)
+    def send(*places):
+        with client.transaction() as changes:
+            for topic, partition in places:
+                changes.send(topic, "x", partition=partition)
+        sent.update(places)
 
     def add_topics(numbers):
-        for number in numbers:
-            client.topic(f"tenant.{number}").create(PARTITIONS)
-            send(number, range(PARTITIONS))
-            send(random.randint(0, number), random.choices(range(PARTITIONS), k=3))
+        """Create topics in waves, and write to all their partitions and to some older ones."""
+        for start in range(0, len(numbers), WAVE):
+            names = [f"tenant.{number}" for number in numbers[start : start + WAVE]]
+            with ThreadPoolExecutor(WAVE) as pool:
+                list(pool.map(lambda name: client.topic(name).create(PARTITIONS), names))
+            send(*product(names, range(PARTITIONS)))
+            send(*random.choices(list(sent), k=WAVE))
 
     def while_members_run(condition, complaint):
         def checked():
@@ -86,13 +94,9 @@ def test_each_record_is_handled_once_and_in_order(tmp_path, count):
         wait_for_even_shares(before_kill)
 
         # Two members commit only between their turns, so their cursors now refer to the memory of the leader that is killed.
-        with client.transaction() as changes:
-            for topic, partition in sent:
-                changes.send(topic, "x", partition=partition)
-        sent.update(list(sent))
+        send(*sent)
         while_members_run(lambda: handled(ledger)[0] == sent, "records of the transaction are missing")
-        for number in range(10):
-            send(number, range(PARTITIONS))
+        send(*random.choices(list(sent), k=100))
         cluster.kill(cluster.wait_leader())
         add_topics(range(before_kill, count))
 
