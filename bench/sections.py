@@ -196,7 +196,7 @@ def concurrent_calls(scale: Scale) -> Section:
     rows = []
     with calls.systems(scale.root) as loads:
         for case in (*calls.CASES, calls.LIVE):
-            seconds = scale.seconds(2 if case is calls.LIVE else 0.8)
+            seconds = scale.seconds(2 if case is calls.LIVE else 0.7)
             found = in_turns(scale.rounds(5), {system: partial(load, case, seconds) for system, load in loads.items()})
             ours, client_us, leader_us = found[three_nodes.AYDER]
             shown = ms(ours) if case is calls.LIVE else f"{figure(ours)}/s"

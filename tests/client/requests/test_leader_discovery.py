@@ -3,13 +3,15 @@
 import pytest
 
 from ayder.client import Client
+from ayder.client.requests import leader_discovery
 from ayder.client.requests.leader_discovery import FORWARDED_CALLS
 from ayder.client.requests.nodes import Nodes
 from ayder.client.requests.plans import Broken
 from ayder.client.requests.retry_policy import Call, RetryPolicy, json_of
 from ayder.client.testing import running_cluster
 from tests.client.fake_cluster import DOWN, FakeCluster, answer
-from tests.support.waiting import wait_for
+from tests.support.waiting import HANG_S
+from tests.system.cluster.local import LONG_ELECTION_TIMEOUT_MS
 
 DIRECT = "keep-alive, pipeline-1"
 LEADER = answer(200, ayder_instance="one")
@@ -80,13 +82,12 @@ def test_an_address_that_fails_is_probed_ever_more_rarely():
 
 
 @pytest.mark.slow
-def test_a_client_of_a_real_follower_reaches_the_leader():
-    with running_cluster() as cluster:
+def test_a_client_of_a_real_follower_reaches_the_leader(monkeypatch):
+    monkeypatch.setattr(leader_discovery, "CONNECT_S", HANG_S)
+    monkeypatch.setattr(leader_discovery, "SILENCE_S", HANG_S)
+    with running_cluster(raft__election_timeout_ms=LONG_ELECTION_TIMEOUT_MS) as cluster:
         leader = cluster.leader().url
         with Client(next(url for url in cluster.urls if url != leader), token="dev") as client:
-
-            def is_direct():
-                client.topic("t").send("1")
-                return client._session.policy._nodes.choose(float("inf"))[0] == cluster.leader().url
-
-            wait_for(is_direct, interval=0)
+            call = Call("PUT", "/kv/a/b", lambda reply: "ayder-leader" in reply.headers, body=b"1")
+            were_forwarded = [client.backend.run(client._session.policy.execute(call)) for _ in range(FORWARDED_CALLS + 2)]
+    assert were_forwarded == [True] * FORWARDED_CALLS + [False] * 2
