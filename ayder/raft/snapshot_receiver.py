@@ -98,7 +98,7 @@ class SnapshotReceiver:
         self.before_transfer: Callable[[], None] = lambda: None
         """Called at the start of each transfer."""
         self._space_shortage: _SpaceShortage | None = None
-        """Set if the latest check for disk space refused a snapshot."""
+        """Set from the time that a snapshot does not fit until one does."""
 
     @property
     def lack_of_space(self) -> str:
@@ -202,9 +202,14 @@ class SnapshotReceiver:
         bytes_on_disk = sum(sizes_on_disk)
         await self._require_space(self._offer, manifest, missing_bytes=manifest.size_bytes - bytes_on_disk)
         logger.info("receiving a snapshot", extra={"index": manifest.index, "bytes": manifest.size_bytes, "here": bytes_on_disk})
-        await self._receive_parts(manifest, sizes_on_disk)
-
-        error = await trio.to_thread.run_sync(self._try_prepare, manifest)
+        try:
+            await self._receive_parts(manifest, sizes_on_disk)
+            error = await trio.to_thread.run_sync(self._try_prepare, manifest)
+        except StorageFull as full:  # the estimate was too low
+            text = f"this node has too little disk space to install a snapshot, so enlarge its disk: {full}"
+            self._space_shortage = _SpaceShortage(manifest.index, text)
+            raise
+        self._space_shortage = None
         if error is not None:
             # If the damage is confined to certain parts, only those are fetched again. Otherwise no file can be trusted.
             if not isinstance(error, DamagedParts):
@@ -221,7 +226,6 @@ class SnapshotReceiver:
 
     async def _require_space(self, offer: InstallSnapshot, manifest: Manifest, missing_bytes: int) -> None:
         """Free disk space if the snapshot needs it. Raises ``StorageFull`` if not even its files would fit."""
-        self._space_shortage = None
         state_bytes = sum(part.size for part in manifest.parts if not is_segment(part.name))
         wanted_bytes = missing_bytes + _STATE_COPIES * state_bytes + _SMALL_FILES_BYTES
         free_bytes = await trio.to_thread.run_sync(self._incoming.free_bytes)

@@ -242,11 +242,6 @@ class Run:
         await cluster.start(name)
         has_caught_up = await self.go_on(60, lambda: cluster.has_caught_up(name))
         cluster.links[name].bytes_per_s = math.inf
-        if not has_caught_up and self.has_deleted and self.keys_exceed_a_reserve([cluster.leader.node]):
-            # The runbook's limit: the leader cannot replace an export that has deleted keys, and the member must load those too.
-            exports = (cluster.data_dir(cluster.leader_name) / "checkpoints").glob("*.kvx")
-            cluster.enlarge(name, cluster.disk_bytes[name] + max(path.stat().st_size for path in exports))
-            has_caught_up = await self.go_on(30, lambda: cluster.has_caught_up(name))
         assert len(cluster.snapshots[name]) <= 2, f"the emptied {name} needed too many snapshots"
         assert has_caught_up, f"the emptied {name} does not catch up"
         self.crowded = crowded  # otherwise a majority could have space, and records would be what fills it
@@ -283,7 +278,7 @@ class Run:
         else:
             namespace = "fill" if self.filler == "keys" else "renderer"
             await self.data.delete_keys(namespace, share)
-            if self.keys_exceed_a_reserve(cluster.nodes):
+            if self.keys_exceed_a_reserve():
                 await self.data.delete_keys(namespace, 1)
 
         if self.absent:
@@ -311,10 +306,10 @@ class Run:
                 self.cluster.enlarge(name, self.cluster.disk_bytes[name] + 2 * size_bytes)
                 del self.data.sent_to_full_disk[name]
 
-    def keys_exceed_a_reserve(self, nodes):
-        """Return whether one of the nodes has no space for a copy of the keys. The runbook then says to delete more of them."""
+    def keys_exceed_a_reserve(self):
+        """Return whether some member has no space for a copy of the keys. The runbook then says to delete more of them."""
         key_bytes = sum(len(value) for value in self.data.keys.values() if value is not None)
-        for node in nodes:
+        for node in self.cluster.nodes:
             reserve = node.broker.store.reserve
             flush_bytes = max(MIB, node.broker.state.kv.dirty_bytes)  # the flush that precedes the copy takes at least this
             if key_bytes + flush_bytes > reserve.held_bytes + reserve.free_bytes:
