@@ -1,4 +1,4 @@
-"""Finds a node that can speak for its cluster, and gets the cluster's health from it. For ``status``, ``doctor`` and ``top``.
+"""Finds a node that can speak for its cluster, and gets the cluster's health from it.
 
 Any of a command's URLs may be down, or lead to a node that was removed or has lost its disk. Such a node has wrong ideas of who
 the members are, so the first node that is ready is asked, and another only if none is.
@@ -8,12 +8,15 @@ from __future__ import annotations
 
 import json
 from contextlib import suppress
-from typing import Any, NamedTuple
+from typing import Any, Final, NamedTuple
 
 from ayder.cli.exit_codes import UNAVAILABLE, CommandExit
 from ayder.cli.remote.direct import NoResponse, get
 from ayder.cli.remote.targets import Target
 from ayder.model.cluster_health import ClusterHealth, assess
+
+CONTACT_TIMEOUT_S: Final = 5.0
+"""For each of several URLs, so that a node that hangs does not hold up the command."""
 
 
 class Contact(NamedTuple):

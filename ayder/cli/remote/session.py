@@ -33,7 +33,7 @@ class Node:
 
     def __init__(self, options: Options) -> None:
         self.target = find_target(options.server, options.context, options.token_file)
-        self._is_printing = options.curl
+        self.is_printing = options.curl
         self._closing: ExitStack = options.closing
         self._reports_retries = is_terminal() and not options.quiet
         self._limit = options.timeout
@@ -57,7 +57,7 @@ class Node:
 
     def ask(self, call: Call, timeout_s: float | None = None) -> Reply:
         """Send a request, retrying until its outcome is known. With ``--curl``, print it and end the command instead."""
-        if self._is_printing:
+        if self.is_printing:
             self.print_call(call)
             raise CommandExit(DONE)
         if call.is_repeatable and is_administrative(call.method, call.path, call.body or b""):

@@ -9,6 +9,7 @@ from typing import IO, Final
 
 from ayder.cli.exit_codes import REFUSED, UNAVAILABLE, CommandExit, UsageError
 from ayder.cli.output.progress import Progress, bytes_text
+from ayder.cli.remote.cluster import CONTACT_TIMEOUT_S, find_contact
 from ayder.cli.remote.direct import NoResponse, iter_chunks
 from ayder.cli.remote.session import Node
 from ayder.cli.requests import Call, path_of
@@ -61,7 +62,11 @@ def _write(node: Node, call: Call, path: str, progress: Progress) -> None:
 def _copy(node: Node, call: Call, file: IO[bytes], progress: Progress) -> None:
     """Download a backup into ``file``, trying the next node only if no data has arrived yet."""
     failures = []
-    for url in node.target.urls:
+    urls = list(node.target.urls)
+    if len(urls) > 1:  # a node that was removed, or is being repaired, would give a backup that lacks records
+        preferred = find_contact(node.target, CONTACT_TIMEOUT_S).url
+        urls.sort(key=lambda url: url != preferred)
+    for url in urls:
         try:
             for piece in iter_chunks(url, call.target, node.target.token, timeout_s=_READ_TIMEOUT_S):
                 file.write(piece)

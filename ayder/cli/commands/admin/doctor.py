@@ -22,7 +22,7 @@ from typing import Any, Final
 
 from ayder.cli.commands.admin.diagnosis import PROBLEM, Finding, findings
 from ayder.cli.exit_codes import DONE, REFUSED, UNAVAILABLE, CommandExit, UsageError
-from ayder.cli.remote.cluster import cluster_health, find_contact, is_judged
+from ayder.cli.remote.cluster import CONTACT_TIMEOUT_S, cluster_health, find_contact, is_judged
 from ayder.cli.remote.direct import NoResponse, get
 from ayder.cli.remote.listing import paginate, print_json
 from ayder.cli.remote.session import Node
@@ -30,8 +30,6 @@ from ayder.cli.runner import Options
 from ayder.client.errors import AyderError
 from ayder.formats.avro_types import has_bytes
 
-_CONTACT_TIMEOUT_S: Final = 5.0
-"""For each of several URLs, so that a node that hangs does not hold up the report."""
 _ENDPOINTS: Final = {
     "checkup": "/admin/checkup?members=1",
     "nodes": "/ha/nodes?forward=1",
@@ -106,7 +104,7 @@ def _inspect_node(options: Options) -> dict[str, Any]:
     node = Node(options)
     timeout_s = node.timeout_s
     has_choice = len(node.target.urls) > 1 and not options.has_explicit_timeout
-    contact = find_contact(node.target, _CONTACT_TIMEOUT_S if has_choice else timeout_s)
+    contact = find_contact(node.target, CONTACT_TIMEOUT_S if has_choice else timeout_s)
     url = contact.url
     data: dict[str, Any] = {"ready": contact.readiness, "passed_over": contact.passed_over}
     try:
