@@ -20,6 +20,7 @@ NEVER_LISTED = (
     "tests/system/chaos/test_seeded.py",
     "tests/system/chaos/test_sigkill.py::test_nothing_acknowledged_is_lost_to_sigkill",
     "tests/system/chaos/test_stop.py",
+    "tests/system/docs/test_cluster_life.py",
     "tests/system/docs/test_guides.py",
     "tests/system/docs/test_http_api_examples.py",
     "tests/system/docs/test_operations.py",

@@ -11,7 +11,6 @@ from functools import partial
 
 import pytest
 
-from tests.support.ports import free_ports
 from tests.system.docs.machines import Machines
 from tests.system.docs.pages import examples, text_of
 
@@ -20,12 +19,11 @@ _SETUP_STEPS = (
     "openssl req",
     "ayder token",
     "cat - tokens.toml",
-    "check-config",
     "systemd-unit",
     "ayder context",
 )
 """Parts of the guide's examples that build the cluster."""
-_EMPTY_THE_DISK = "systemctl stop ayder; find /var/lib/ayder -mindepth 1 -maxdepth 1 ! -name lost+found -exec rm -r {} +"
+EMPTY_THE_DISK = "systemctl stop ayder; find /var/lib/ayder -mindepth 1 -maxdepth 1 ! -name lost+found -exec rm -r {} +"
 _WAIT_FOR_ALL = "for n in 1 2 3; do until curl -sf -o ready https://10.0.0.$n:1109/ready; do sleep 1; done; done"
 _START_ALL = "for n in 1 2 3; do ssh node-$n systemctl start ayder; done"
 
@@ -67,10 +65,12 @@ def cluster_of_the_guide(machines: Machines, *, forward: bool = True) -> None:
     """Build the guide's cluster on mount points, and write two records."""
     three_empty_machines(machines)
     machines.mount_data_directories()
-    machines.instead["8443"] = str(free_ports(1)[0])  # for a member whose address changes
     for step in _SETUP_STEPS:
-        if step == "check-config" and not forward:  # this step copies the settings to the machines
-            prepare(machines, "sed -i '/^.cluster.$/a forward = false' secrets/node-*/ayder.toml")
+        if step == "systemd-unit" and not forward:
+            prepare(
+                machines,
+                """for n in 1 2 3; do ssh node-$n sed -i "'/^.cluster./a forward = false'" /etc/ayder/ayder.toml; done""",
+            )
         _follow_the_guide(machines, step)
     machines.variables["SSL_CERT_FILE"] = str(machines.machines / "operator/home/secrets/authority/ca.pem")
     prepare(machines, f"{_WAIT_FOR_ALL}; ayder produce orders -p 0 --ack all tea milk")
@@ -84,7 +84,7 @@ def on_a_node_without_forwarding(machines: Machines) -> None:
     machines.variables |= {"AYDER_URL": machines.real("https://10.0.0.1:1109"), "AYDER_TOKEN": token.strip()}
 
 
-def _make_leader(number: int) -> str:
+def make_leader(number: int) -> str:
     """Return the commands that transfer leadership to a node. On a busy machine, a transfer can time out."""
     return f"""
         until curl -sf -o ready 'https://10.0.0.{number}:1109/ready?role=leader'; do
@@ -115,25 +115,8 @@ def _accepts_writes(machines: Machines) -> None:
     assert prepare(machines, "ayder produce logs -p 0 -q 'one more'; ayder consume logs -p 0 --from -1") == "one more\n"
 
 
-def _has_the_new_certificates(machines: Machines) -> None:
-    prepare(
-        machines,
-        """
-        for n in 1 2 3; do
-            ssh node-$n cat /etc/ayder/certificate.pem | cmp - secrets/node-$n/certificate.pem
-            ssh node-$n cat /etc/ayder/key.pem | cmp - secrets/node-$n/key.pem
-            openssl pkey -in secrets/node-$n/https-key.pem -pubout > public.pem
-            until curl -sf -o ready --pinnedpubkey public.pem https://10.0.0.$n:1109/ready; do sleep 1; done
-        done
-        """,
-    )
-    _has_the_records(machines)
-
-
 STAGING: dict[str, dict[str, Callable[[Machines], object]]] = {
     "lost-disk": {
-        "ayder status": _stage(f"ssh node-3 '{_EMPTY_THE_DISK}'"),
-        "ayder backup": _stage(f"ssh node-3 '{_EMPTY_THE_DISK}'"),
         "ayder doctor": _stage(
             _on_all("/admin/snapshot"),
             _move_from_all("log/seg-0000000000000001.log"),
@@ -152,28 +135,22 @@ STAGING: dict[str, dict[str, Callable[[Machines], object]]] = {
         ),
     },
     "restore": {
-        "ayder verify last.tar": _stage("ayder consume orders; ayder backup last.tar"),
         "ayder verify /var/lib/ayder": _stage(
-            "ayder produce orders -p 0 --ack all honey", f"for n in 2 3; do ssh node-$n '{_EMPTY_THE_DISK}'; done"
+            _on_all("/admin/snapshot"),
+            "ayder produce orders -p 0 --ack all honey",
+            f"for n in 2 3; do ssh node-$n '{EMPTY_THE_DISK}'; done",
         ),
         "pause_expiry = true": _stage(
-            _make_leader(1),
+            make_leader(1),
             *(block.code for block in examples(text_of("operations/standalone-to-cluster.md")) if "/remove" in block.code),
             "for n in 2 3; do ssh node-$n systemctl stop ayder; done; ssh node-1 systemctl restart ayder",
             "ayder produce orders -p 0 alone",
             "ayder backup old.tar; scp old.tar node-1:",
-            f"ssh node-1 '{_EMPTY_THE_DISK}; ayder restore old.tar --data /var/lib/ayder --config /etc/ayder/ayder.toml'",
+            f"ssh node-1 '{EMPTY_THE_DISK}; ayder restore old.tar --data /var/lib/ayder --config /etc/ayder/ayder.toml'",
         ),
     },
-    "membership": {
-        """promote -d '{"node_id":"node-4"}'""": _stage("until curl -sf -o ready https://10.0.0.4:1109/ready; do sleep 1; done"),
-        """promote -d '{"node_id":"node-5"}'""": _stage(
-            """ayder api POST /ha/membership/add -d '{"node_id":"node-5","advertise_addr":"10.0.0.5:1108"}'"""
-        ),
-    },
-    "rolling-restart": {"ayder status\n": _stage(_make_leader(2))},
     "troubleshooting": {
-        "/ha/nodes": _stage(_make_leader(1)),
+        "/ha/nodes": _stage(make_leader(1)),
         "journalctl": _stage(
             """ssh node-3 'printf "[topics]\\ndefault_partition = 4\\n" >> /etc/ayder/ayder.toml; ! systemctl restart ayder'"""
         ),
@@ -182,21 +159,20 @@ STAGING: dict[str, dict[str, Callable[[Machines], object]]] = {
             "until curl -s https://10.0.0.1:1109/ready | grep -q 'no leader is known.*no majority'; do sleep 1; done",
         ),
     },
-    "credential-rotation": {"scp secrets/node-$n/https.pem": partial(_follow_the_guide, step="openssl req")},
 }
 """For a runbook, a part of an example's code, and what happens before that example."""
 
 
-def _restart_and_write(*addresses: str) -> str:
+def _restart_and_write() -> str:
     """Return commands that restart a follower and write through every node. Old connections would hide a wrong certificate."""
-    return f"""
-        all="{" ".join(addresses or ("10.0.0.1:1109", "10.0.0.2:1109", "10.0.0.3:1109"))}"
-        wait_for_all() {{ for node in $all; do until curl -sf -o ready https://$node/ready; do sleep 1; done; done; }}
-        api() {{ curl -sS --fail-with-body --retry 3 -H "Authorization: Bearer $(cat ~/.ayder-token)" "$@"; }}
+    return """
+        all="10.0.0.1:1109 10.0.0.2:1109 10.0.0.3:1109"
+        wait_for_all() { for node in $all; do until curl -sf -o ready https://$node/ready; do sleep 1; done; done; }
+        api() { curl -sS --fail-with-body --retry 3 -H "Authorization: Bearer $(cat ~/.ayder-token)" "$@"; }
         wait_for_all
         for node in $all; do curl -sf -o ready "https://$node/ready?role=leader" || break; done
-        host=${{node%:*}}
-        ssh node-${{host##*.}} systemctl restart ayder
+        host=${node%:*}
+        ssh node-${host##*.} systemctl restart ayder
         wait_for_all
         for node in $all; do api -d x https://$node/broker/topics/probe/produce; done
         api -X DELETE https://$node/broker/topics/probe
@@ -204,22 +180,11 @@ def _restart_and_write(*addresses: str) -> str:
 
 
 AFTER_PROCEDURES: dict[str, dict[str, str]] = {
-    "credential-rotation": dict.fromkeys(
-        ("mv kept.toml", "scp secrets/node-$n/https.pem", "rm secrets/", "scp both.pem", "scp $own", "rm -r old-authority"),
-        _restart_and_write(),
-    ),
-    "lost-disk": dict.fromkeys(("ssh node-3 systemctl start ayder\n", "ayder backup", "/majority"), _restart_and_write()),
-    "membership": {
-        "systemctl disable": _restart_and_write("10.0.0.4:1109", "10.0.0.2:1109", "10.0.0.3:1109"),
-        "port = 8443": _restart_and_write("10.0.0.2:1109", "10.0.0.3:1109", "10.0.0.4:8443"),
-        """remove -d '{"node_id":"node-5"}'""": _restart_and_write("10.0.0.4:8443", "10.0.0.2:1109", "10.0.0.3:1109"),
-    },
-    "restore": {"scp last.tar": _restart_and_write(), "this_node": _make_leader(2) + _restart_and_write()},
+    "restore": {"this_node": make_leader(2) + _restart_and_write()},
 }
 """For a runbook, a part of each example that changes credentials, addresses or members, and commands that must then succeed."""
 OUTCOMES = {
     "lost-disk": _has_the_records,
-    "credential-rotation": _has_the_new_certificates,
     "full-disk": _accepts_writes,
 }
 """What must be true after a runbook's last example."""

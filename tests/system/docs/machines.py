@@ -1,8 +1,10 @@
 """Fake machines for the operations pages, with stubs for ``ssh``, ``systemctl`` and other programs, and real nodes.
 
-The machines node-1 to node-5 (10.0.0.1 to 10.0.0.5) each have a directory tree and an ``ayder`` service, which runs its
+The machines node-1 to node-9 (10.0.0.1 to 10.0.0.9) each have a directory tree and an ``ayder`` service, which runs its
 unit's ``ExecStart`` and is restarted on failure. ``Machines.run`` executes a page's code block as a shell script, after
 substituting local addresses, ports and directories. Nothing is sent to the addresses that a page shows.
+
+A machine runs this checkout, unless its ``/opt/ayder`` has a virtual environment, or a link ``source`` to another release.
 """
 
 from __future__ import annotations
@@ -32,24 +34,27 @@ from tests.system.deploy_files import DEPLOY, ROOT
 
 __all__ = ["NAMES", "TOKEN", "TOKENS", "Machines"]
 
-NAMES = ("node-1", "node-2", "node-3", "node-4", "node-5")
+NAMES = tuple(f"node-{number}" for number in range(1, 10))
 TOKEN = "an-operator-of-the-manual"
 TOKENS = f'[[auth.tokens]]\nname = "operator"\nsha256 = "{token_hash(TOKEN)}"\n'
 _LOOKS_EVERY_MS = 50
 """Interval, in milliseconds, between checks for failed services."""
+
+_HYPERCORN = "import sys, hypercorn.__main__ as command; sys.exit(command.main(sys.argv[1:]))"
 
 _PATHS = {
     "/opt/ayder/bin/": "",
     "/etc/": "$MACHINE_ROOT/etc/",
     "/var/lib/": "$MACHINE_ROOT/var/lib/",
     "/usr/local/bin/": "$MACHINE_ROOT/usr/local/bin/",
-    "sleep 1": "sleep 0.1",
+    "sleep 1": "sleep 0.3",
 }
 """Path prefixes in a code block, and their replacements in a machine's shell."""
 
 _PROGRAMS = {
+    "systemctl": 'supervisor "$@" && if [ "$1" = is-active ]; then echo active; fi',
     "journalctl": 'case "$*" in *"-n 1"*) tail -n 1 "$MACHINE_ROOT/log" ;; *) cat "$MACHINE_ROOT/log" ;; esac',
-    "ayder": 'PYTHONPATH="{source}" exec "{python}" -m ayder "$@"',
+    "ayder": 'PYTHONPATH="$MACHINE_ROOT/opt/ayder/source:{source}" exec "{python}" -m ayder "$@"',
     "ssh": """
 caller=$MACHINE_ROOT
 export MACHINE=$1 MACHINE_ROOT={machines}/$1; shift
@@ -62,7 +67,7 @@ path=${last#*:}
 case $path in "$MACHINE_ROOT"/*) path=${path#"$MACHINE_ROOT"/} ;; *) path=home/$path ;; esac
 target={machines}/${last%%:*}
 while [ $# -gt 1 ]; do cp "$1" "$target/$path"; shift; done
-find "$target/etc" -name '*.toml' -exec sed -i "s#$MACHINE_ROOT/#$target/#g" {} +  # paths in the copied settings
+find "$target/etc" -name '*.toml' -exec sed -i "s#{machines}/[^/]*/#$target/#g" {} +  # paths in the copied settings
 """,
 }
 _ASKS_THIS_PROCESS = """
@@ -100,10 +105,14 @@ class Service:
     _log_start: int = 0
     """The size of the log when the present process started."""
 
+    @property
+    def is_running(self) -> bool:
+        return self.process is not None and self.process.poll() is None
+
     def start(self) -> None:
         """Run the unit's ``ExecStart``, as systemd would."""
         self.wanted = True
-        if self.process is not None and self.process.poll() is None:
+        if self.is_running:
             return
         own = self.root / "etc/systemd/system/ayder.service"
         unit = own if own.exists() else DEPLOY / "ayder.service"
@@ -120,9 +129,22 @@ class Service:
         with (self.root / "log").open("ab") as log:
             self._log_start = log.tell()
             watch_log(self.root / "log")
-            installed = self.root / "opt/ayder/bin/python"
-            launch, python = (_Installed, installed) if installed.exists() else (Forked, sys.executable)
-            self.process = launch([str(python), "-m", "ayder", "serve", *words], stdout=log, stderr=log, env=environment)
+            launch, command, variables = self._command(words)
+            self.process = launch(command, stdout=log, stderr=log, env=environment | variables)
+
+    def _command(self, words: list[str]) -> tuple[type[Forked | _Installed], list[str], dict[str, str]]:
+        """Return how to launch the node, its command and further variables. ``words`` are the unit's options for ``serve``."""
+        for drop_in in self.root.glob("etc/systemd/system/ayder.service.d/*.conf"):
+            text = drop_in.read_text().replace(f"{self.root.parent}/operator/", f"{self.root}/")
+            (options,) = re.findall(r"^ExecStart=hypercorn (.+)$", text, re.MULTILINE)
+            (variables,) = re.findall(r"^Environment=(.+)$", text, re.MULTILINE)
+            return Forked, [sys.executable, "-c", _HYPERCORN, *options.split()], dict(one.split("=") for one in variables.split())
+        serve = ["-m", "ayder", "serve", *words]
+        if (python := self.root / "opt/ayder/bin/python").exists():
+            return _Installed, [str(python), *serve], {}
+        if (source := self.root / "opt/ayder/source").exists():
+            return _Installed, [sys.executable, *serve], {"PYTHONPATH": str(source.resolve())}
+        return Forked, [sys.executable, *serve], {}
 
     def wait_until_listening(self) -> bool:
         """``Type=notify``: wait until the node listens, and return ``False`` if it exits instead."""
@@ -130,7 +152,8 @@ class Service:
         assert process is not None
 
         def has_started_or_exited() -> bool:
-            return process.poll() is not None or b" listens on " in (self.root / "log").read_bytes()[self._log_start :]
+            log = (self.root / "log").read_bytes()[self._log_start :]
+            return process.poll() is not None or b" listens on " in log or b"Running on " in log
 
         wait_for(has_started_or_exited, "the node neither listens nor exits")
         return process.poll() is None
@@ -173,7 +196,7 @@ class Machines:
         for name, text in _PROGRAMS.items():
             self.program(name, text)
         self._here_run: dict[str, Callable[[str, Sequence[str]], int]] = {}
-        self.program_here("systemctl", self._systemctl)
+        self.program_here("supervisor", self._systemctl)
         os.mkfifo(folder / "asked")
         self._asked = os.open(folder / "asked", os.O_RDWR)
         self._supervisor = threading.Thread(target=self._supervise)
@@ -273,6 +296,8 @@ class Machines:
         if verbs & {"start", "restart"} or (verbs == {"enable"} and "--now" in words):
             service.start()
             return 0 if service.wait_until_listening() else 1
+        if verbs == {"is-active"}:
+            return 0 if service.is_running else 3
         if verbs == {"reload"}:
             service.reload()
         return 0 if verbs <= {"stop", "reload", "enable", "disable", "daemon-reload"} else 1

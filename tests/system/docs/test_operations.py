@@ -1,27 +1,21 @@
 """The examples in docs/operations/ run in order on fake machines with real nodes, and produce the output shown.
 
-The output includes standard error. A line that begins with ``export`` also applies to the later examples of its page.
-
-The examples follow each other faster than a reader types, and any process may pause. So the test waits in two ways: an example
-that only reports the nodes' state is polled, and one that must succeed at the first attempt can have a precondition.
+The sections that ``test_cluster_life.py`` follows are left out. An example that must succeed at the first attempt can have a
+precondition. A line that begins with ``export`` also applies to the later examples of its page.
 """
 
 from __future__ import annotations
 
 import re
 import shutil
-import subprocess
-import time
 from collections.abc import Callable
 from pathlib import Path
 
 import pytest
 
-from tests.support.examples import documents, fits, text_fits
 from tests.support.nginx import NAME, NGINX, make_certificate, running_nginx
 from tests.support.ports import free_ports
 from tests.support.server import SMALL
-from tests.support.waiting import HANG_S
 from tests.system.chaos.http_client import Blocking
 from tests.system.deploy_files import DEPLOY
 from tests.system.docs import incidents
@@ -29,22 +23,12 @@ from tests.system.docs.consumer_problems import with_consumer_problems
 from tests.system.docs.incidents import prepare, require_openssl
 from tests.system.docs.kubectl import Kubectl
 from tests.system.docs.machines import TOKEN, Machines
-from tests.system.docs.pages import DOCS, Example, examples, text_of
+from tests.system.docs.pages import text_of
 from tests.system.docs.queue_problems import create_queue_problems
+from tests.system.docs.runbooks import IN_THE_LIFE_TEST, check_example, examples_by_section
 from tests.system.docs.task_problems import with_task_problems
 
 pytestmark = pytest.mark.slow
-
-POLLED = re.compile(r"(?m)(^ayder (status|doctor|api GET)\b|^cat status.txt| --timeout 1s ).*\n\Z")
-"""The last line of an example that reports the nodes' state. It may see an election or replication lag, or time out."""
-
-
-def in_line(text: str) -> str:
-    """Normalise what varies between runs: the findings about the machine, rates, replication lag and column widths."""
-    text = re.sub(r"(?m)^(ok|warning) +(clock|limits|resources|growth) .*\n", "", text)
-    text = re.sub(r"(?m)^warning( +space .* are free)\. Fix: .*", r"ok\1", text)
-    text = re.sub(r" · .*", "", text)  # the size and rate that a slow command adds to its summary
-    return re.sub(r"(?<= ready )\d+", "0", re.sub(" +", " ", text))
 
 
 # -- the initial state for each page --
@@ -143,9 +127,6 @@ PLACES: dict[str, Callable[[Machines], None]] = {
     "full-disk": full,
     "kubernetes": in_kubernetes,
     "lost-disk": incidents.cluster_of_the_guide,
-    "credential-rotation": incidents.cluster_of_the_guide,
-    "membership": incidents.cluster_of_the_guide,
-    "rolling-restart": incidents.cluster_of_the_guide,
     "reverse-proxy": behind_nginx,
     "restore": incidents.cluster_of_the_guide,
     "deployment": nothing,
@@ -153,11 +134,10 @@ PLACES: dict[str, Callable[[Machines], None]] = {
     "queue-problems": with_queue_problems,
     "security": without_tokens,
     "task-problems": with_task_problems,
-    "three-machines": incidents.three_empty_machines,
     "troubleshooting": incidents.on_a_node_without_forwarding,
 }
 """The pages tested here, with their setup functions."""
-ALWAYS_IN_CI = ("backup", "restore")
+ALWAYS_IN_CI = ("backup",)
 CASES = [pytest.param(page, marks=pytest.mark.all_cases) if page in ALWAYS_IN_CI else page for page in PLACES]
 
 
@@ -173,29 +153,8 @@ PRECONDITIONS: dict[str, dict[str, Callable[[Machines], object]]] = {
 """For a page, a part of an example's code, and the function that runs before that example."""
 
 
-def is_as_shown(machines: Machines, block: Example, done: subprocess.CompletedProcess[str]) -> bool:
-    if done.returncode != 0:
-        return False
-    shown = machines.real(block.shown)
-    if block.shown_as == "json":
-        return fits(documents(shown), documents(done.stdout))
-    return not block.shown_as or text_fits(in_line(shown), in_line(done.stdout))
-
-
-def check_example(machines: Machines, block: Example, exports: str) -> None:
-    deadline = time.monotonic() + HANG_S
-    while True:
-        done = machines.run(exports + block.code, as_terminal=True)
-        if "the clock was set" in done.stdout:
-            pytest.skip("somebody set the clock of this machine, and the nodes warn of it")
-        if is_as_shown(machines, block, done):
-            return
-        may_poll = POLLED.search(block.code) and time.monotonic() < deadline
-        assert may_poll, f"the example at line {block.line} exited with {done.returncode}, and printed\n{done.stdout}"
-
-
 def follow_page(machines: Machines, page: str) -> None:
-    blocks = list(examples((DOCS / "operations" / f"{page}.md").read_text(encoding="utf-8")))
+    blocks = [block for section, block in examples_by_section(page) if section not in IN_THE_LIFE_TEST.get(page, ())]
     assert blocks
     preconditions = PRECONDITIONS.get(page, {})
     checks = incidents.AFTER_PROCEDURES.get(page, {})
@@ -206,8 +165,7 @@ def follow_page(machines: Machines, page: str) -> None:
         for part, establish in preconditions.items():
             if part in block.code:
                 establish(machines)
-        check_example(machines, block, exports)
-        exports += "".join(re.findall(r"(?m)^export .*\n", block.code))
+        exports = check_example(machines, block, exports)
         for part, commands in checks.items():
             if part in block.code:
                 prepare(machines, exports + commands)
@@ -225,11 +183,3 @@ def test_examples_produce_the_output_shown(page: str, tmp_path: Path, request: p
             (machines.machines / "node-1/var/lib").symlink_to(disk)
         PLACES[page](machines)
         follow_page(machines, page)
-
-
-@pytest.mark.soak
-def test_members_can_be_changed_after_every_credential_was_rotated(tmp_path: Path) -> None:
-    with Machines(tmp_path / "here") as machines:
-        incidents.cluster_of_the_guide(machines)
-        follow_page(machines, "credential-rotation")
-        follow_page(machines, "membership")
