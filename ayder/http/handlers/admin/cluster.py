@@ -106,7 +106,8 @@ def nodes(context: Context, _request: Request, _parameters: tuple[bytes, ...]) -
     require_leader(context)
     consensus = context.broker.driver.consensus
     urls = {name: _node_details(context, index, name)["http_url"] for index, name in enumerate(known_nodes(context))}
-    statuses = [api.NodeStatus(**node, http_url=urls[node["node_id"]]) for node in context.node.health.judge()["nodes"]]
+    members = context.node.health.judge()["nodes"]
+    statuses: list[api.NodeStatus] = [{"node_id": node["node_id"], "http_url": urls[node["node_id"]], **node} for node in members]
     body = api.Nodes(ok=True, leader=consensus.node_id, nodes=statuses)
     if (archive := context.node.archive) is not None:
         body["archive_keeps_versions"] = archive.keeps_versions
