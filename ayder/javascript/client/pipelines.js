@@ -1,8 +1,9 @@
 /**
  * Pipelines short calls, on the connections on which a node has offered that.
  *
- * node:http opens every connection, and sends its first request. If the response has the *offer*, the connection reaches the leader
+ * node:http opens every connection, and sends its first request. If the response has the *offer*, the connection reaches a node
  * without a proxy, and becomes a `Pipeline`. So this module reads only a node's responses, which have a `Content-Length`.
+ * A follower offers one request at a time. ADR 0051 has the reasons.
  *
  * A request's *lane* says what it waits for, such as the commit of a write to one topic. The calls of one turn of the event loop
  * that have the same lane form a *batch*, which takes an idle pipeline and is sent in one write. A node responds in order, but a
