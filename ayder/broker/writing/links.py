@@ -37,6 +37,8 @@ class Rows(StrEnum):
     """They may have any key."""
     JOINED = "joined"
     """The input is not the pipeline's source, so any row may have values of any of its records."""
+    MOVED = "moved"
+    """They are dead letters that went on to a topic with records of its own, and name their owners."""
     UNKNOWN = "unknown"
     """The pipeline's client does not say."""
 

@@ -8,7 +8,7 @@ import pytest
 import trio
 
 from ayder.streams.continuous.erasing import sweeper
-from tests.http.handlers.queues.queue_requests import send
+from tests.http.handlers.queues.queue_requests import receipts, receive, send
 from tests.streams.erased_keys import SETTINGS, frequent_polling  # noqa: F401 - a fixture
 from tests.streams.erasing.chains import (
     begin,
@@ -27,6 +27,7 @@ from tests.streams.erasing.chains import (
 from tests.streams.stream_requests import put, suspended, table, until_read
 from tests.support.erasure import erased, holding
 from tests.support.in_process import running, scoped_tokens
+from tests.support.sqs import Sqs, arn
 from tests.support.three_nodes import three_nodes
 from tests.support.waiting import until
 
@@ -142,6 +143,22 @@ async def test_a_dead_letter_belongs_to_its_key_in_its_own_topic_and_in_that_of_
     assert await owners(client, "dead") == [1, 1, 3, 7]
     await erase(client, 1, "dead")
     assert await owners(client, "dead") == [3, 7]
+
+
+async def test_a_dead_letter_that_is_moved_to_another_queue_keeps_its_owner(client):
+    sqs = Sqs(client)
+    await sqs.create("dead")
+    await sqs.create("other")
+    await sqs.create("q", RedrivePolicy=json.dumps({"deadLetterTargetArn": arn("dead"), "maxReceiveCount": 1}))
+    await send(client, order(7, 1, 0), topic="q")
+    await send(client, order(7, 2, 1), topic="other")
+    await client.post("/broker/queue/q/sqs/nack", receipts(await receive(client, "", "/broker/queue/q/sqs")))
+    await sqs.ok("StartMessageMoveTask", SourceArn=arn("dead"), DestinationArn=arn("other"))
+    await until(lambda: sum(partition.next_offset for partition in client.node.broker.topic("other").partitions) == 2)
+    await erase(client, 7, "q")
+    assert [json.loads(record["value"])["shop"] for record in await records_of(client, "other")] == [2]
+    await erase(client, 7, "other")
+    assert await owners(client, "other") == []
 
 
 async def test_an_undeclared_group_is_named_from_the_start_and_stops_an_erasure(client):

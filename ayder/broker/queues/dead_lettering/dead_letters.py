@@ -269,11 +269,10 @@ class DeadLetterWriter:
         """Like ``dead_letter_topic``, before a write. Erasures then reach that topic even after the queue is deleted."""
         with preparing():
             target = await self.dead_letter_topic(queue.settings.dead_letter, origin)
-        await self._link(origin.topic_id, target)
+        await self._store_link(TopicLink(origin.topic_id, target.topic_id, Rows.UNCHANGED))
         return target
 
-    async def _link(self, source_id: int, target: Topic) -> None:
-        link = TopicLink(source_id, target.topic_id, Rows.UNCHANGED)
+    async def _store_link(self, link: TopicLink) -> None:
         with preparing(), suppress(KvDamaged):  # a damaged KV store must not stop the queue, and a later move stores the link
             if not is_stored(self._state.kv, link):
                 await store_link(self._proposer, link, Purpose.PROGRESS)
@@ -339,8 +338,8 @@ class DeadLetterWriter:
         receiver = self._state.queues.by_name.get((target.topic_id, group))
         by_key = receiver is not None and (receiver.settings.order == BY_KEY or receiver.is_for_consumers)
         dead = self._state.catalogue.by_id.get(queue.topic_id)
-        if any(letter.origin.get(TOPIC) != target.name for letter in chosen):
-            await self._link(queue.topic_id, target)
+        if self._state.erasures.owner_salt and any(letter.origin.get(TOPIC) != target.name for letter in chosen):
+            await self._store_link(TopicLink(queue.topic_id, target.topic_id, Rows.MOVED))
         for letter in chosen:
             headers = tuple((name, value) for name, value in letter.headers if name not in _NOT_COPIED)
             headers += _owners_beyond_key(self._state.erasures.owner_salt, letter, target.topic_id)

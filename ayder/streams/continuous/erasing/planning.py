@@ -134,7 +134,7 @@ def _unowned_among(state: StateMachine, routes: Routes, reached: set[Place], fol
     """Return the links of the unowned rows that may be the person's."""
     if not routes.unowned:
         return []
-    looked_up = {route.output_id for route in followed if isinstance(route, TopicLink) and _is_lookup(route)}
+    looked_up = {route.output_id for route in followed if isinstance(route, TopicLink) and route.rows is Rows.JOINED}
     with_owners = set(routes.downstream(output for route in followed if not keeps_keys(route) for output in outputs_of(route)))
     shared = {place for place in reached if len({source for source, _ in routes.into(place)}) > 1}
     with_owners.update(routes.downstream(shared))  # dead letters have owners too, which matter only there
@@ -201,9 +201,9 @@ def _named_copies(routes: Routes, target: Target, keyed: Collection[Place]) -> I
         inflows = [
             inflow for place in routes.upstream(topic_id, keeps_keys) if place not in keyed for inflow in routes.into(place)
         ]
-        if sources := [source for source, route in inflows if not keeps_keys(route) and not _is_lookup(route)]:
+        if sources := [source for source, route in inflows if _gives_other_keys(route)]:
             yield Unknown(topic_id, Problem.COPIES, sources=tuple(dict.fromkeys(sources)))
 
 
-def _is_lookup(route: Route) -> bool:
-    return isinstance(route, TopicLink) and route.rows is Rows.JOINED
+def _gives_other_keys(route: Route) -> bool:
+    return route.rows in (Rows.LABELLED, Rows.UNKNOWN) if isinstance(route, TopicLink) else not route.keeps_keys
