@@ -217,7 +217,7 @@ def test_distinct_composite_keys_have_distinct_table_rows() -> None:
         spec: Any = read_stream(body)
         machine: Any = ContinuousJoin(spec, CODEC, CODEC) if "left" in body else build_query(spec, CODEC)
         for side in range(2 if "left" in body else 1):
-            assert machine.feed(Batch(side, 0, 0, values, [0] * len(values))) == len(values)
+            assert machine.feed(Batch(side, 0, 0, values, [0] * len(values), keys=[b""] * len(values))) == len(values)
         effects = machine.take()
         assert len(effects.table) == len({row.key for row in effects.rows}) == len(pairs)
 
@@ -236,7 +236,7 @@ def test_equal_numbers_share_one_table_row() -> None:
         for values in ([b'{"a":7,"at":1}', b'{"a":7.0,"at":2}'], [b'{"a":7.0,"at":2}', b'{"a":7,"at":1}']):
             machine: Any = ContinuousJoin(spec, CODEC, CODEC) if "left" in body else build_query(spec, CODEC)
             for side in range(2 if "left" in body else 1):
-                machine.feed(Batch(side, 0, 0, values, [0, 0]))
+                machine.feed(Batch(side, 0, 0, values, [0, 0], keys=[b"", b""]))
             effects = machine.take()
             assert list(effects.table) == [key] and {row.key for row in effects.rows} <= {key}
 

@@ -110,7 +110,7 @@ def delete_group(api, group, partitions):
 # -- erasures -------------------------------------------------------------------------------------------------------
 def erasure_finishes(api):
     def verify(response):
-        wait_for(lambda: api.get(f"/broker/erase/{response['id']}")["done"], "the erasure does not finish")
+        wait_for(lambda: all(api.get(f"/broker/erase/{response['id']}")["members"].values()), "the erasure does not finish")
 
     return verify
 
@@ -124,6 +124,7 @@ def erase_request(api, topics, keys, stored, names, verify=None):
         "keys": [encoded(at, 8) for at in range(keys)],
         "topics": topics,
         "stored": [{"namespace": "e", "key": encoded(at, names - 1 if at == 0 else 8)} for at in range(stored)],
+        "partial": topics == "*",  # other cases leave undeclared queries behind
     }
     return Request("/broker/erase?encoding=b64", body, watch=("/kv/e",), verify=verify)
 

@@ -31,6 +31,7 @@ class Queries(Feature):
             "aggregate": {"measures": [{"op": "list", "field": "id"}]},
             "into": {"topic": "clicks.daily", "changes": True},
             "skip_tombstones": True,
+            "person": [],
         }
         await self.api("PUT", "/streams/daily-clicks", {"source": {"topic": "clicks"}, **daily})
         timed = {

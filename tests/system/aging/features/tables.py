@@ -102,6 +102,8 @@ class Tables(Feature):
         if is_deleted := self.random.random() < 0.5:
             await self.api("DELETE", f"/streams/{name}")
 
+        await self.api("PUT", "/broker/erase/outputs", {"topic": output.name, "person": []})  # its rows keep their owners
+        assert (await self.api("GET", "/broker/erase/outputs"))["outputs"] == []
         payer = self.random.choice(transfers)["to"]
         erasure = await self.client.erase(payer, name)
         await self.app.erasure_began()
