@@ -102,6 +102,8 @@ class Exporter:
         is_protobuf = self.spelling == "protobuf"
         if kind == "null" and is_protobuf:  # the enum ``NullValue``
             return None
+        if kind == "bytes" and is_protobuf:  # which needs no padding
+            value = scalars.of_type(value, str) + "=" * (-len(value) % 4)
         if not is_protobuf and kind in ("integer", "float", "double") and value not in _NOT_FINITE.values():
             scalars.of_type(value, int, int if kind == "integer" else float)
         if kind == "timestamp" and datetime in allowed:

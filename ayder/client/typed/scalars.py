@@ -57,8 +57,7 @@ def _double(value: Any) -> float:
 
 def _bytes(value: Any, size: int | None = None) -> bytes:
     if not isinstance(value, bytes):
-        text = of_type(value, str).replace("-", "+").replace("_", "/")
-        value = base64.b64decode(text + "=" * (-len(text) % 4), validate=True)
+        value = base64.b64decode(of_type(value, str).replace("-", "+").replace("_", "/"), validate=True)
     if size not in (None, len(value)):
         raise ValueError("the bytes have another size")
     return bytes(value)

@@ -166,7 +166,8 @@ class _UsualTypes:
     def _has_same_default(self, field: Any, target: ClassField) -> bool:
         """Return whether the class gives what an export gives if the field is missing."""
         if "default" not in field:
-            return target.default is None
+            is_none = self._exporter.spelling == "protobuf" and allows_none(target.annotation)
+            return target.default is None or not is_none
         try:
             return bool(self._exporter.default(field, target.annotation) == target.default)
         except MISMATCH:
