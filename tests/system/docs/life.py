@@ -72,6 +72,8 @@ class Life:
                 if part in block.code:
                     stage()
             real = attrs.evolve(block, code=_recast(block.code, cast, words), shown=_recast(block.shown, cast, words))
+            if self._runs_old_release():
+                real = attrs.evolve(real, shown=re.sub(r',"healthy":[^,}]*', "", real.shown))
             self._exports = check_example(self.machines, real, self._exports)
             self.followed.add((page, block.line))
             self._note_membership_changes(real)
@@ -130,7 +132,7 @@ class Life:
             return bool(summary.match(output_of("ayder status --token-file shop-token")[1][-1]))
 
         checks = [status_is_right, doctor_is_right]
-        if not any(self._source_link(number).exists() for number in voters):  # a leader of 0.15.0 tells only an admin
+        if not self._runs_old_release():  # a leader of 0.15.0 tells only an admin
             checks.append(status_without_admin_is_right)
         for is_right in checks:
             wait_for(is_right, lambda: "\n".join([f"expected {summary.pattern}", *seen]), interval=0.5)
@@ -252,6 +254,9 @@ class Life:
 
     def _source_link(self, number: int) -> Path:
         return self.machines.machines / f"node-{number}/opt/ayder/source"
+
+    def _runs_old_release(self) -> bool:
+        return any(self._source_link(number).exists() for number in self.voters)
 
     def _new_machine(self) -> int:
         """Install ayder and its systemd unit on another machine, as on the members."""

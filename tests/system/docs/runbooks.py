@@ -78,7 +78,8 @@ def _in_line_json(document: object) -> object:
     if not isinstance(document, dict) or "nodes" not in document:
         return document
     document.pop("archive_keeps_versions", None)
-    return document | {"nodes": sorted(document["nodes"], key=lambda node: node["node_id"])}
+    members = [node for node in document["nodes"] if node["role"] != "none"]  # 0.15.0 also lists removed nodes
+    return document | {"nodes": sorted(members, key=lambda node: node["node_id"])}
 
 
 def is_as_shown(machines: Machines, block: Example, done: subprocess.CompletedProcess[str]) -> bool:
