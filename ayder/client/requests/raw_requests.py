@@ -8,7 +8,7 @@ from typing import Any
 
 _URGENT_PATH = re.compile(r"/broker/(commit|queue/[^/]+/[^/]+/(receive|extend|ack|nack|release|dead-letter))")
 _ADMINISTRATIVE_PATH = re.compile(
-    r"/broker/(erase|delete-before|retention|topics(/[^/]+(/schema)?)?|groups/[^/]+(/reset|/topics/[^/]+)?)"
+    r"/broker/(erase(/outputs)?|delete-before|retention|topics(/[^/]+(/schema)?)?|groups/[^/]+(/reset|/topics/[^/]+)?)"
     r"|/broker/queue/[^/]+/[^/]+(/(limits|filter|hold|pause|resume|purge|redrive|discard|cancel|run-now|dead-letter))?"
     r"|/(schedules|streams)/[^/]+(/(pause|resume|run))?"
     r"|/schemas/[^/]+"

@@ -34,5 +34,5 @@ class UnknownOutputs(Ok):
     has_erased: Annotated[bool, "Whether the cluster has had an erasure"]
 
 
-class Declared(Ok):
+class Declared(Administered):
     person: list[str]

@@ -83,13 +83,19 @@ class ErasureMessages:
         if not (name := self._visible_name(item.place)):
             return "needs the attention of an administrator"
         sources = ", ".join(map(self._output_name, item.sources)) or "a topic that is not erased"
+        command = f"ayder erase {'--declare-table' if isinstance(item.place, str) else '--declare'} {name}"
         match item.problem:
             case Problem.UNDECLARED:
-                command = f"ayder erase {'--declare-table' if isinstance(item.place, str) else '--declare'} {name}"
                 choices = " or ".join(map(shlex.quote, item.choices))
                 return (
                     f"is undeclared: run `{command} --person FIELD` if {choices or 'a field'} holds people's keys, "
                     f"or else `{command} --no-person`"
+                )
+            case Problem.LOOKUPS:
+                return (
+                    f"is undeclared, and has data that a pipeline has looked up: run `{command} --person _key` if that data belongs "
+                    f"to each row's key, or `{command} --no-person` if it is about nobody. If it belongs to another column, give "
+                    "the pipeline --person COLUMN, and delete its earlier rows and their copies, or let them expire"
                 )
             case Problem.NOT_IN_KEY:
                 return (

@@ -6,7 +6,7 @@ const URGENT_PATH = /^\/broker\/(commit|queue\/[^/]+\/[^/]+\/(receive|extend|ack
 /** A handler that sends one of these does not want the next job yet. */
 const STOPPING_PATH = /^\/broker\/queue\/[^/]+\/[^/]+\/(hold|pause|release|nack|dead-letter)$/;
 const ADMINISTRATIVE_PATHS = [
-  /^\/broker\/(erase|delete-before|retention|topics(\/[^/]+(\/schema)?)?|groups\/[^/]+(\/reset|\/topics\/[^/]+)?)$/,
+  /^\/broker\/(erase(\/outputs)?|delete-before|retention|topics(\/[^/]+(\/schema)?)?|groups\/[^/]+(\/reset|\/topics\/[^/]+)?)$/,
   /^\/broker\/queue\/[^/]+\/[^/]+(\/(limits|filter|hold|pause|resume|purge|redrive|discard|cancel|run-now|dead-letter))?$/,
   /^\/(schedules|streams)\/[^/]+(\/(pause|resume|run))?$/,
   /^\/schemas\/[^/]+$/,

@@ -22,8 +22,11 @@ def test_writes_between_two_requests_are_not_lag(monkeypatch, capsys):
         return 200, json.dumps(ready).encode()
 
     monkeypatch.setattr(status, "Node", lambda _options: SimpleNamespace(target=TARGET))
-    monkeypatch.setattr(status, "members", lambda _node: [status.Member(name, name) for name in ("a", "b", "stuck")])
+    monkeypatch.setattr(status, "_wait_for_contact", lambda *_: SimpleNamespace(readiness={"ready": True}))
+    monkeypatch.setattr(status, "cluster_health", lambda *_: None)
+    monkeypatch.setattr(status, "members", lambda *_: [status.Member(name, name) for name in ("a", "b", "stuck")])
     monkeypatch.setattr(status, "get", get)
+    monkeypatch.setattr("ayder.cli.remote.cluster.get", get)
     status.run(SimpleNamespace(output="table", ready=False, has_explicit_timeout=False))
     assert [line.split()[4] for line in capsys.readouterr().out.splitlines()[1:]] == ["0", "0", "1,500"]
 

@@ -266,6 +266,21 @@ async def test_a_pipeline_s_column_counts_from_its_declaration(client):
     assert await owners(client, "out") == [1]
 
 
+@pytest.mark.parametrize("into", [{}, {"partition_by": "shop"}])
+async def test_a_pipeline_that_was_declared_from_its_start_stays_so_when_its_rows_are_copied(client, into):
+    await send(client, order(2, 0, 9), topic="shops")
+    await pipeline(client, "orders", "out", checks=["orders", "shops"], described='tombstones=skipped&owners=1&person=["shop"]')
+    await query(client, "q", "out", {"topic": "copy", **into})
+    assert (await client.get("/broker/erase/outputs"))["outputs"] == []
+    await erase(client, 2, "shops")
+
+
+async def test_the_advice_for_looked_up_data_covers_a_column_that_is_not_the_key(client):
+    await send(client, order(2, 0, 9), topic="shops")
+    await pipeline(client, "orders", "out", checks=["orders", "shops"])
+    assert "--person COLUMN" in (await refused(client, 2, "shops"))["out"]
+
+
 async def test_the_rows_of_an_old_pipeline_behind_other_keys_stop_an_erasure_until_their_copies_expire(client):
     await query(client, "q", "orders", {"topic": "by_shop", "partition_by": "shop"})
     await pipeline(client, "orders", "plain", described="tombstones=skipped")

@@ -46,6 +46,10 @@ def retention(max_bytes):
     return "POST", "/broker/retention", {"topic": "NAME", "max_bytes": max_bytes}
 
 
+def declare(person):
+    return "PUT", "/broker/erase/outputs", {"topic": "NAME.out", "person": person}
+
+
 def dead_letter(offset):
     return "POST", f"{QUEUE}/dead-letter", jobs(offset)
 
@@ -61,6 +65,7 @@ RECEIVE = ("POST", f"{QUEUE}/receive?limit=1&lease_ms=3600000", {})
 PAUSE_QUEUE = ("POST", f"{QUEUE}/pause")
 RESUME_QUEUE = ("POST", f"{QUEUE}/resume")
 PUT_STREAM = ("PUT", STREAM, {"source": {"topic": "NAME"}, "into": {"topic": "NAME.out"}})
+COUNT_USERS = ("PUT", STREAM, PUT_STREAM[2] | {"aggregate": {"group_by": ["user"], "measures": [{"op": "count"}]}})
 PUT_KEY = ("PUT", "/kv/NAME/k", {})
 FIRST_DEAD = [PUT_QUEUE, RECEIVE, dead_letter(0)]
 SECOND_DEAD = [RECEIVE, dead_letter(1)]
@@ -77,6 +82,7 @@ CASES = {
         ("POST", "/broker/delete-before", {"topic": "NAME", "partition": 0, "before_offset": 1}), [DELETE, *PREPARATION]
     ),
     "erase records": Case(("POST", "/broker/erase", {"keys": ["k"], "topics": ["NAME"]}), [PRODUCE]),
+    "declare an output": Case(declare([]), [declare(["user"])], [COUNT_USERS], may_lose_result=True),
     "erase a KV key": Case(
         ("POST", "/broker/erase", {"stored": [{"namespace": "NAME", "key": "k"}]}), [PUT_KEY], [PUT_KEY], may_lose_result=True
     ),
@@ -126,7 +132,7 @@ _VIEWS = {
     f"{QUEUE}/jobs?state=delayed": ("jobs",),
     SCHEDULE: ("value", "paused"),
     SCHEMA: ("id", "compatibility"),
-    STREAM: ("state",),
+    STREAM: ("state", "person"),
     "/kv/NAME/k": ("value",),
 }
 

@@ -37,6 +37,8 @@ class Target(NamedTuple):
 class Problem(Enum):
     UNDECLARED = auto()
     """The output needs a declaration."""
+    LOOKUPS = auto()
+    """A pipeline has written rows with other data, before it declared whose that is."""
     NOT_IN_KEY = auto()
     """It has unowned rows, and the declared fields are not their key."""
     MERGED = auto()
@@ -180,6 +182,8 @@ def _undeclared_rows(routes: Routes, unowned: Sequence[Unowned], by_key: Collect
         queries = [route for _, route in routes.into(link.place) if isinstance(route, QueryRoute) and route.writer == link.writer]
         if link.writer in routes.persons:
             yield Unknown(link.place, Problem.NOT_IN_KEY)
+        elif link.cause is Cause.LOOKUPS:
+            yield Unknown(link.place, Problem.LOOKUPS)
         else:
             yield Unknown(link.place, Problem.UNDECLARED, tuple(stored_fields(queries[0].spec)) if queries else (KEY,))
 

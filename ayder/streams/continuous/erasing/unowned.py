@@ -60,6 +60,8 @@ def remaining(state: StateMachine, routes: Routes, extents: Iterable[Extent]) ->
     for extent in unvisited:  # the list grows meanwhile, and a later extent of a place includes the earlier ones
         if _has_rows(state, extent):
             kept[extent.place] = extent
+        elif extent.ends and not any(extent.ends):
+            continue  # it has never had rows, so they have no copies
         elif extent.place not in emptied:
             emptied.add(extent.place)
             outputs = [output for route in routes.of(extent.place) if makes_copies(route) for output in outputs_of(route)]

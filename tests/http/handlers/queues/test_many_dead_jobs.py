@@ -126,7 +126,7 @@ def test_the_index_finds_each_retained_copy_of_a_job_in_one_bucket(monkeypatch):
     originals = [Position(partition, offset) for offset in range(40) for partition in range(2)] * 2
     letters = dead_letter_index._Letters()
     for offset, original in enumerate(originals):
-        letters.add(offset, 0, original)
+        letters.add(offset, 0, original, None)
     assert {len(bucket.offsets) for bucket in letters.buckets.values()} == {16}
 
     for log_start in (0, 5, 95, 159, 160):
