@@ -55,7 +55,7 @@ QUERIES = ("broker", "schemas", "streams")
 NODE = (*SERVER, *REQUESTS, "archive")
 OTHER_PARTS = ("constraints", "deploy", "examples", "hatch_build.py", "pyproject.toml", "release")
 """The code outside ``ayder`` that a job can cover."""
-PACKAGE = (*NODE, "__init__", "__main__", "cli", "client", "py", "spark")
+PACKAGE = (*NODE, "__init__", "__main__", "cli", "client", "console", "javascript", "py", "spark")
 EVERYTHING = (*PACKAGE, *(name.partition(".")[0] for name in OTHER_PARTS))
 
 IN_ONE_THREAD = (

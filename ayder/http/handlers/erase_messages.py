@@ -93,9 +93,9 @@ class ErasureMessages:
                 )
             case Problem.LOOKUPS:
                 return (
-                    f"is undeclared, and has data that a pipeline has looked up: run `{command} --person _key` if that data belongs "
-                    f"to each row's key, or `{command} --no-person` if it is about nobody. If it belongs to another column, give "
-                    "the pipeline --person COLUMN, and delete its earlier rows and their copies, or let them expire"
+                    f"is undeclared, and has data that a pipeline has looked up: run `{command} --person _key` if that data "
+                    f"belongs to each row's key, or `{command} --no-person` if it is about nobody. If it belongs to another "
+                    "column, give the pipeline --person COLUMN, and delete its earlier rows and their copies, or let them expire"
                 )
             case Problem.NOT_IN_KEY:
                 return (

@@ -82,7 +82,7 @@ CASES = {
         ("POST", "/broker/delete-before", {"topic": "NAME", "partition": 0, "before_offset": 1}), [DELETE, *PREPARATION]
     ),
     "erase records": Case(("POST", "/broker/erase", {"keys": ["k"], "topics": ["NAME"]}), [PRODUCE]),
-    "declare an output": Case(declare([]), [declare(["user"])], [COUNT_USERS], may_lose_result=True),
+    "declare an output": Case(declare([]), [declare(["user"])], [COUNT_USERS]),
     "erase a KV key": Case(
         ("POST", "/broker/erase", {"stored": [{"namespace": "NAME", "key": "k"}]}), [PUT_KEY], [PUT_KEY], may_lose_result=True
     ),
