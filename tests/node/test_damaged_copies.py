@@ -289,12 +289,12 @@ async def test_an_erasure_rewrites_a_damaged_archived_segment(virtual_time, tmp_
     monkeypatch.setattr(SnapshotUploader, "is_due", lambda *_: False)
     async with archiving(tmp_path / "a", **SETTINGS) as client:
         for name, topics in (("ann", ["people"]), ("bob", "*")):
-            assert archive_holds(tmp_path, f"street of {name}".encode()) and archive_holds(tmp_path, damaged_bytes)
+            assert archive_holds(tmp_path, f"street of {name}".encode())
             stored = [{"namespace": "ns", "key": name}]
             erasure = await client.post("/broker/erase", {"keys": [name], "topics": topics, "stored": stored})
             await until(partial(client.node.archive.has_erased, erasure["id"]))
             assert not archive_holds(tmp_path, f"street of {name}".encode())
-    assert not archive_holds(tmp_path, damaged_bytes)  # their key is unknown
+            assert not archive_holds(tmp_path, damaged_bytes)  # they may be a copy of the person's, in any topic
     assert command(tmp_path, "strict") == 1 and command(tmp_path, "b", "--skip-damaged") == 0
     assert await lost_offsets(tmp_path / "b") == ([5, 6, 7, 8, 9] if is_packed else [6])
 

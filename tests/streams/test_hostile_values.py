@@ -193,7 +193,7 @@ def test_many_contains_conditions_do_not_search_a_long_string() -> None:
         assert (run.matched, run.decoder.undecodable) == (2, undecodable)
         spec: Any = read_stream({"source": SOURCE, "filter": {"any": wanted}, "into": {"topic": "o"}})
         machine = build_query(spec, JsonCodec(Decode()))
-        assert machine.feed(Batch(0, 0, 0, [long, short, short], [0, 0, 0])) == 3
+        assert machine.feed(Batch(0, 0, 0, [long, short, short], [0, 0, 0], keys=[b""] * 3)) == 3
         assert (len(machine.take().rows), machine.counters.undecodable) == (2, undecodable)
 
 

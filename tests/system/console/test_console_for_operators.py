@@ -275,6 +275,7 @@ def test_a_stuck_queue_is_shown_and_one_setting_is_changed(browser: Browser, nod
     node.call("PATCH", queue, {"backoff_ms": [7]})
     browser.fill("Dead-letter topic", "poisoned.dead")
     browser.click("button", "Save settings")
+    browser.click("dialog button", "Save anyway")
     browser.see("Settings saved.")
     assert [node.call("GET", queue)[name] for name in ("dead_letter", "backoff_ms")] == ["poisoned.dead", [7]]
 

@@ -144,7 +144,7 @@ def test_purging_and_deleting_count_what_is_there_now(user, browser):
 
     user.given(SCHEMA)
     user.open("schemas/@", "Delete schema")
-    user.send([("PUT", "/schemas/@", {"type": "avro", "schema": AVRO.replace('"id"', '"other"')})])
+    user.send([("PUT", "/schemas/@", {"type": "avro", "schema": AVRO.replace('"long"', '"double"')})])
     browser.click("button", "Delete schema")
     assert agree_to(user, "# versions will be deleted") == [2]
 

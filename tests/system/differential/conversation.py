@@ -81,8 +81,8 @@ GET /kv/app/a/b?watch=1&since=0&limit=1
 POST /broker/transaction?receipt=1 {"operations":[OPERATIONS],"idempotency_key":"once"}
 POST /broker/transaction {"operations":[OPERATIONS],"idempotency_key":"once"}
 POST /broker/topics {"name":"jobs","partitions":1}
-POST /broker/topics/jobs/produce-ndjson?key=k 0\n1\n2\n3\n4\n5\n6
-POST /broker/topics/jobs/produce?deliver_after_ms=600000 7
+POST /broker/topics/jobs/produce-ndjson 0\n1\n2\n3\n4\n5\n6
+POST /broker/topics/jobs/produce?key=k&deliver_after_ms=600000 7
 PUT /broker/queue/jobs/plain {}
 PUT /broker/queue/jobs/q {"max_attempts":2}
 PUT /broker/queue/jobs/q {"dead_letter":"dead","backoff_ms":[600000]}
@@ -173,10 +173,6 @@ POST /admin/clock/confirm
 POST /admin/feature-level/raise
 POST /admin/snapshot
 POST /broker/erase?encoding=hex {"keys":["k"],"topics":"*"}
-POST /broker/erase {"keys":["k"],"topics":["jobs"]}
-GET /broker/erase/<id>
-GET /broker/erase/outputs
-PUT /broker/erase/outputs {"topic":"jobs","person":[]}
 PUT /broker/queue/jobs/q/limits {"concurrency":2}
 PUT /broker/queue/jobs/q/filter {"key_prefix":"k"}
 POST /broker/queue/jobs/q/hold {"for_ms":1000}
@@ -202,6 +198,10 @@ GET /streams/s?consistency=local
 POST /streams/s/pause
 POST /streams/s/resume?skip_lost=1
 DELETE /streams/s
+POST /broker/erase {"keys":["k"],"topics":["jobs"]}
+GET /broker/erase/<id>
+GET /broker/erase/outputs
+PUT /broker/erase/outputs {"topic":"jobs","person":[]}
 POST /broker/topics/events/produce?unknown=1 x
 POST /broker/topics/events/produce-ndjson?format=xml x
 GET /broker/topics/events/0/records?encoding=hex

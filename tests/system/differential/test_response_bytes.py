@@ -27,11 +27,15 @@ VARYING = {
 }
 """For the requests that match each pattern, the fields whose values depend on chance, the machine or the release."""
 VARYING_HEADERS = {b"ayder-release", b"ayder-feature-level"}
-CHANGED = {}
+CHANGED = {
+    "/metrics/history": "bytes_in",  # a redriven job has a further header
+    "/admin/checkup": "record_caches",
+    "/broker/erase": "id",  # the first erasure is preceded by the entry that begins owners
+}
 """Like ``VARYING``, for values that this release changes."""
-ADDED = {"GET /ha/nodes": "healthy"}
+ADDED = {"GET /ha/nodes": "healthy", "GET /broker/topics/": "has_bytes"}
 """The same for fields that the newest release does not have."""
-ADDED_HEADERS = set()
+ADDED_HEADERS = {b"ayder-instance"}
 REMOVED = {"assignment=": "assigned"}
 """The same for fields that only the newest release has."""
 NEW_ROUTES = ["/broker/erase/outputs"]
@@ -85,7 +89,7 @@ def test_the_responses_equal_those_of_the_newest_release(exchanges, tmp_path):
         if _matches(actual, REJECTED):
             assert actual.status == 400, actual
         elif _matches(actual, NEW_ROUTES):
-            assert expected.status == 404, expected
+            assert expected.status in (400, 404, 405), expected  # another route may match its path
         elif comparable(expected) != comparable(actual):
             reports.append(f"release: {comparable(expected)}\n   main: {comparable(actual)}")
     if reports:

@@ -15,7 +15,7 @@ TOKENS = [
     "*", "admin", "metrics", "schemas", "schemas:read", "schemas:write", "produce", "consume", "read", "kv", "read:red-*",
     "produce:red-*", "consume:red-*", DATA, f"{DATA},admin", f"{DATA},schemas:read", f"{DATA},schemas:write",
 ]  # fmt: skip
-NEW_ROUTES = ()
+NEW_ROUTES = ("/broker/erase/outputs",)
 ANONYMOUS = ["read:red-*", "admin", f"{DATA},schemas:read"]
 
 

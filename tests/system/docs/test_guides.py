@@ -32,6 +32,7 @@ NOT_RUN = {
 PAGES = [page for page in guides() if page not in NOT_RUN and any(examples(text_of(page)))]
 README = "../README.md"
 VARYING = {
+    QUICK_START: (r'"cas":\d+', r'"cas":"…"'),
     "guides/kv-store.md": (r'"(cas|current|revision|next_since)":\d+', r'"\1":"…"'),  # all KV keys share one counter
     "guides/schedules.md": (r"\d{4}-\d\d-\d\dT[\d:.]+Z", "…"),
 }

@@ -293,7 +293,8 @@ class DeadLetterWriter:
         self, queue: Queue, origin: Topic, target: Topic, held: Sequence[tuple[LeasedRecord, int]], reason: str
     ) -> list[tuple[int, Record]]:
         """Build a dead letter for each (record, attempts) pair, and return each with its partition number in ``target``."""
-        salt = await self._proposer.owner_salt()
+        may_have_owners = any(letter.key or letter.headers for letter, _ in held)
+        salt = await self._proposer.owner_salt() if may_have_owners else b""
         records = []
         time_slice = TimeSlice()
         for letter, attempts in held:
