@@ -81,7 +81,7 @@ def test_a_copy_to_another_schema(client, consume, produce, source, value, targe
 def test_the_records_own_version_is_a_way_out_of_the_refusal(client, consume, produce):
     create(client, "source", avro("cents"), version=1)
     client.topic("source").send(b"\2")
-    client.api("PUT", "/schemas/source", avro("tip"))
+    client.api("PUT", "/schemas/source", avro("tip") | {"compatibility": "none"})
     client.api("PUT", "/broker/topics/source/schema", {"name": "source", "encoding": "binary"})
     for version in (1, 2):
         client.topic(f"v{version}").create(1, schema={"name": "source", "encoding": "binary", "version": version})

@@ -26,9 +26,11 @@ def test_values_are_decoded_and_failures_are_reported(cli, node, tmp_path):
     assert result.code == 1 and "offset 0 of partition 0" in result.err
     assert [list(document) for document in result.documents] == [["_error", "_value_b64"], ["cents"]]
     (tmp_path / "v2.avsc").write_text(json.dumps({**schema, "fields": [{"name": "tip", "type": "long", "default": 0}]}))
-    assert "pin it" in cli("schema", "put", "fare", str(tmp_path / "v2.avsc")).err
+    assert "aliases" in cli("schema", "put", "fare", str(tmp_path / "v2.avsc")).err
+    swap = ("schema", "put", "fare", str(tmp_path / "v2.avsc"), "--compatibility", "none")
+    assert "pin it" in cli(*swap).err
     cli("api", "PUT", "/broker/topics/fares/schema", "-d", '{"name":"fare","encoding":"binary","version":1}')
-    assert "another meaning" in cli("schema", "put", "fare", str(tmp_path / "v2.avsc")).err
+    assert "another meaning" in cli(*swap).err
     cli("topic", "set", "fares", "--schema", "fare", "--encoding", "binary")
     assert cli("consume", "fares", "--decode", "--from", "-1").documents == [{"tip": 0}], "the fare did not become a tip"
 

@@ -4,7 +4,7 @@ import random
 
 import pytest
 
-from ayder.client import Incomplete, Invalid, Message
+from ayder.client import Conflict, Incomplete, Invalid, Message
 from tests.client.pipes import Pipe
 from tests.client.sql.lookups import JOIN, Lookup
 
@@ -112,14 +112,16 @@ def test_an_erasure_removes_the_rows_and_dead_letters_of_its_key_and_no_others(p
     assert [record.key for record in pipe.dead.read()] == [b"", b"1"]
 
 
-def test_an_erasure_of_a_joined_table_is_incomplete(ayder):
+def test_an_erasure_of_a_joined_table_is_refused_or_incomplete(ayder):
     lookup = Lookup(ayder)
     lookup.add_writer()
     lookup.changes.send({"v": 1}, key="a")
     lookup.ask()
     lookup.run(JOIN)
-    with pytest.raises(Incomplete, match="a pipeline has joined"):
-        ayder.erase("a", lookup.changes.name).wait()
+    with pytest.raises(Conflict, match="a pipeline has looked up"):
+        ayder.erase("a", lookup.changes.name)
+    with pytest.raises(Incomplete, match="may remain"):
+        ayder.erase("a", lookup.changes.name, partial=True).wait()
 
 
 def test_a_tombstone_that_fails_is_still_one_in_the_dead_letter_topic(pipe):
