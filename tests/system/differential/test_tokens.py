@@ -1,5 +1,7 @@
 """On every route, tokens get the same statuses, error codes and missing actions as from the newest release."""
 
+import re
+
 import pytest
 
 from tests.http.access import two_teams
@@ -19,13 +21,19 @@ NEW_ROUTES = ("/broker/erase/outputs",)
 ANONYMOUS = ["read:red-*", "admin", f"{DATA},schemas:read"]
 
 
+def changes_dead_letter_topic(method, target, body):
+    """The release allows this although the queue has dead letters, and all later requests would then see another queue."""
+    settings = re.fullmatch(r"/broker/(queue/(red|blue)-t/\w+-g|groups/(red|blue)-g/topics/\w+-t)", target)
+    return method in ("PUT", "PATCH") and settings and f"{settings[2] or settings[3]}-dead".encode() not in body
+
+
 def all_requests():
     released = [route for route in PROTECTED if not route.template.endswith(NEW_ROUTES)]
     routes = sorted(released, key=lambda route: (route.method == "DELETE", route.template == "/broker/topics/{topic}"))
     valid = [request for route in routes for team in TEAMS for request in two_teams.requests_of(route, team)]
     malformed = [(method, target, b"{") for method, target, body in valid if body]
     misnamed = [(method, target.replace("blue-", "%20"), body) for method, target, body in valid if "blue-" in target]
-    return [*malformed, *misnamed, *two_teams.FOR_ALL_TOPICS, *valid]
+    return [*malformed, *misnamed, *two_teams.FOR_ALL_TOPICS, *(one for one in valid if not changes_dead_letter_topic(*one))]
 
 
 def all_sqs_requests():
