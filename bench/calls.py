@@ -1,4 +1,4 @@
-"""Single calls from concurrent tasks, with the clients of this release, of the previous one and of NATS, each on three servers.
+"""Single calls from concurrent tasks, with the clients of ayder and of NATS, each on three servers.
 
 A turn starts ``workers/caller.py`` or ``caller.mjs`` for a new topic, and that client times itself.
 """
@@ -13,7 +13,8 @@ from functools import partial
 from pathlib import Path
 from typing import NamedTuple
 
-from bench import nats, real_clients
+from bench import nats
+from bench.cluster import cluster
 from bench.node import REPOSITORY
 from bench.real_clients import Program, Release
 from bench.three_nodes import AYDER, NATS_DEFAULT, NATS_SYNCED
@@ -86,9 +87,8 @@ def on_nats(servers: nats.Servers, case: Case, seconds: float) -> list[float]:
 @contextmanager
 def systems(root: Path) -> Iterator[dict[str, Load]]:
     with ExitStack() as stack:
-        ours, baseline = stack.enter_context(real_clients.releases(root))
+        ours = Release(REPOSITORY, stack.enter_context(cluster(root)))
         yield {
-            real_clients.BASELINE: partial(on_ayder, baseline),
             AYDER: partial(on_ayder, ours),
             NATS_DEFAULT: partial(on_nats, stack.enter_context(nats.cluster(root))),
             NATS_SYNCED: partial(on_nats, stack.enter_context(nats.cluster(root, syncs=True))),

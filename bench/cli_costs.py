@@ -48,7 +48,7 @@ def _input(input_format: str, count: int) -> bytes:
 
 
 def prepare(release: Release, records: int) -> None:
-    """Create the topic ``avro`` with this many records, which are copies of a few because one release encodes slowly."""
+    """Create the topic ``avro`` with this many records, which are copies of a few."""
     leader = release.leader
     leader.call("PUT", "/schemas/order", json.dumps({"type": "avro", "schema": json.dumps(_SCHEMA)}).encode())
     leader.create_topic("avro", 4, schema={"name": "order", "encoding": "binary"})

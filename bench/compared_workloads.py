@@ -15,6 +15,7 @@ from statistics import median
 from typing import Any, NamedTuple
 
 from bench import (
+    calls,
     delivery_latency,
     instructions,
     jobs,
@@ -31,6 +32,7 @@ from bench import (
 )
 from bench.cluster import cluster
 from bench.node import Node, fresh_directory, running_source
+from bench.real_clients import Release
 from bench.records import Loader
 
 Figures = dict[str, float]
@@ -310,6 +312,19 @@ def join(directory: Path) -> Iterator[Loads]:
 
 
 @contextmanager
+def concurrent_calls(directory: Path) -> Iterator[Loads]:
+    """Single calls from concurrent tasks to three nodes, with the clients and the nodes of the same version."""
+    with cluster(directory) as nodes:
+        release = Release(running_source(), nodes)
+
+        def measure(case: calls.Case) -> Figures:
+            unit, seconds = ("ms", 2) if case is calls.LIVE else ("calls/s", 0.7)
+            return dict(zip((unit, "µs, client", "µs, leader"), calls.on_ayder(release, case, seconds), strict=True))
+
+        yield {f"{case.label} ({case.tasks})": partial(measure, case) for case in (*calls.CASES, calls.LIVE)}
+
+
+@contextmanager
 def start(directory: Path) -> Iterator[Loads]:
     """The CPU time and memory of a new node when it begins to listen."""
 
@@ -346,6 +361,7 @@ def pauses(directory: Path) -> Iterator[Loads]:
 
 WORKLOADS = {
     "workers": Workload(workers),
+    "calls": Workload(concurrent_calls, rounds=5),
     "tasks": Workload(tasks, rounds=9),
     "workflows": Workload(workflows),
     "delivery": Workload(delivery, rounds=9),

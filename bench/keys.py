@@ -29,8 +29,6 @@ from bench.node import AUTH, Node, free_port, fresh_directory
 from bench.waiting_clients import PATIENCE_S, RAISED_LIMITS
 from tests.support.waiting import wait_for
 
-WITHOUT_INDEX = ("0.12.0", "6a19a056")
-"""The last release without the key index, and its commit."""
 OTHER_KEYS = 5000
 ROUNDS = 5
 READS_PER_ROUND = 20

@@ -93,7 +93,9 @@ def fresh_directory(root: Path) -> Iterator[Path]:
 def checkout(root: Path, commit: str) -> Iterator[Path]:
     """Extract the package as it was at ``commit`` into a temporary directory, with the accelerator if this tree has it."""
     with fresh_directory(root.resolve()) as directory:
-        archive = subprocess.run(["git", "archive", commit, "ayder"], cwd=REPOSITORY, capture_output=True, check=True)
+        archive = subprocess.run(
+            ["git", "archive", commit, "ayder", "package.json"], cwd=REPOSITORY, capture_output=True, check=True
+        )
         subprocess.run(["tar", "x"], cwd=directory, input=archive.stdout, check=True)
         if (REPOSITORY / LIBRARY).exists() and (directory / SOURCE).exists():
             flags = ["-O2", "-shared", "-fPIC", "-fstack-protector-strong", "-I", sysconfig.get_path("include")]

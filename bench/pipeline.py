@@ -16,11 +16,7 @@ from typing import NamedTuple
 
 from bench import live_consumers, nats, produce, three_nodes
 from bench.cluster import Nodes, cluster
-from bench.node import checkout, running
 
-BASELINE = "0.13.0"
-"""The last release in which each waiting receive had a task, and readers were not paced."""
-_BASELINE_COMMIT = "96734e8a"
 _HANG_UP_S = 0.4
 _FILL_S = 0.5
 
@@ -100,16 +96,13 @@ def _nats_load(program: Path, servers: nats.Servers, case: Case, seconds: float)
 
 @contextmanager
 def systems(root: Path) -> Iterator[dict[str, Load]]:
-    """Start clusters of this tree, of ``BASELINE`` and of NATS, and yield a load for each."""
+    """Start clusters of ayder and of NATS, and yield a load for each."""
     program = build(root)
     with ExitStack() as stack:
         ours = stack.enter_context(cluster(root))
-        with running(stack.enter_context(checkout(root, _BASELINE_COMMIT))):
-            baseline = stack.enter_context(cluster(root))
         servers = stack.enter_context(nats.cluster(root))
         live_consumers.create_consumers(servers)
         yield {
             three_nodes.AYDER: _ayder_load(program, ours),
-            BASELINE: _ayder_load(program, baseline),
             three_nodes.NATS_DEFAULT: partial(_nats_load, program, servers),
         }

@@ -1,4 +1,4 @@
-"""The client libraries of this release, of the previous one and of NATS, each with three servers and default settings.
+"""The client libraries of ayder and of NATS, each with three servers and default settings.
 
 Each cluster gets one backlog. A turn starts a client from ``workers/`` in a new group, and that client times itself.
 """
@@ -19,9 +19,8 @@ from typing import NamedTuple
 
 from bench import jobs, nats, pipeline
 from bench.cluster import Nodes, cluster
-from bench.node import AUTH, PREVIOUS_RELEASE, REPOSITORY, Node, checkout, running
+from bench.node import AUTH, REPOSITORY, Node, running
 
-BASELINE = "0.15.0"
 _PROGRAMS = Path(__file__).with_name("workers")
 _PARTITIONS = 4
 _LIVE_CONNECTIONS = 64
@@ -154,25 +153,12 @@ class Nats:
 
 
 @contextmanager
-def releases(root: Path) -> Iterator[tuple[Release, Release]]:
-    """Start clusters of this tree and of ``BASELINE``."""
-    with ExitStack() as stack:
-        source = stack.enter_context(checkout(root, PREVIOUS_RELEASE))
-        manifest = subprocess.check_output(["git", "show", f"{PREVIOUS_RELEASE}:package.json"], cwd=REPOSITORY)
-        (source / "package.json").write_bytes(manifest)
-        subprocess.run([sys.executable, "-m", "compileall", "-q", "-j0", source], check=True)
-        ours = Release(REPOSITORY, stack.enter_context(cluster(root)))
-        with running(source):
-            baseline = Release(source, stack.enter_context(cluster(root)))
-        yield ours, baseline
-
-
-@contextmanager
-def systems(root: Path, backlog: int) -> Iterator[tuple[Release, Release, Nats]]:
-    """Start the ``releases`` and a cluster of NATS, and send each at least ``backlog`` records."""
+def systems(root: Path, backlog: int) -> Iterator[tuple[Release, Nats]]:
+    """Start clusters of ayder and of NATS, and send each at least ``backlog`` records."""
     generator = pipeline.build(root)
-    with releases(root) as (ours, baseline), nats.cluster(root) as servers:
+    with cluster(root) as nodes, nats.cluster(root) as servers:
+        ours = Release(REPOSITORY, nodes)
         peer = Nats(servers)
-        for system in (ours, baseline, peer):
+        for system in (ours, peer):
             system.fill(generator, backlog)
-        yield ours, baseline, peer
+        yield ours, peer

@@ -51,7 +51,7 @@ from bench import (
     wrk,
 )
 from bench.cluster import catch_up_time, cluster, failover_times
-from bench.node import AUTH, Node, checkout, fresh_directory, running
+from bench.node import AUTH, Node, fresh_directory
 from bench.page import CHART, duration, figure, ms, table, us
 from bench.records import Loader
 
@@ -144,55 +144,52 @@ def consumers(scale: Scale) -> Section:
 
 
 def clients(scale: Scale) -> Section:
-    with real_clients.systems(scale.root, scale.records(200_000)) as (ours, baseline, peer):
-        backlogs = client_rates(scale, ours, baseline, peer)
-        times = client_times(scale, ours, baseline)
+    with real_clients.systems(scale.root, scale.records(200_000)) as (ours, peer):
+        backlogs = client_rates(scale, ours, peer)
+        times = client_times(scale, ours)
     return Section(f"{backlogs.text}\n\n{times}", backlogs.headlines)
 
 
-def client_rates(scale: Scale, ours: real_clients.Release, baseline: real_clients.Release, peer: real_clients.Nats) -> Section:
+def client_rates(scale: Scale, ours: real_clients.Release, peer: real_clients.Nats) -> Section:
     seconds = scale.seconds(1)
     loads = {}
     for case in real_clients.CASES:
-        loads |= {(case.label, release): partial(release.drain, case.program, seconds) for release in (baseline, ours)}
+        loads[case.label] = partial(ours.drain, case.program, seconds)
         if case.peer:  # its turn is next to those that it is compared with
             loads.setdefault(case.peer, partial(peer.drain, real_clients.PEERS[case.peer], seconds))
     rates = {key: rate for key, (rate,) in in_turns(scale.rounds(5), loads).items()}
     with_results = "Tasks with results, in four threads"
-    rates |= drain_in_turns(scale, {(with_results, release): release.task_worker() for release in (baseline, ours)}, rounds=5)
+    rates |= drain_in_turns(scale, {with_results: ours.task_worker()}, rounds=5)
 
     rows = []
     for label, other in [*((case.label, case.peer) for case in real_clients.CASES), (with_results, "")]:
-        rate = rates[label, ours]
+        rate = rates[label]
         beside = (other, figure(rates[other]), f"{rate / rates[other]:.2f}") if other else ("", "", "")
-        rows.append((label, figure(rate), figure(rate / rates[label, baseline]), *beside))
+        rows.append((label, figure(rate), *beside))
     headlines = {
-        "python_worker": rates[real_clients.RUN.label, ours],
+        "python_worker": rates[real_clients.RUN.label],
         "nats_py": rates[real_clients.NATS_PY],
-        "javascript_worker": rates[real_clients.WORK.label, ours],
+        "javascript_worker": rates[real_clients.WORK.label],
         "nats_js": rates[real_clients.NATS_JS],
     }
-    head = ("Client", "Jobs/s", f"÷ {real_clients.BASELINE}", "NATS's client", "Its jobs/s", "÷ NATS")
+    head = ("Client", "Jobs/s", "NATS's client", "Its jobs/s", "÷ NATS")
     return Section(table(head, rows), {name: f"{figure(rate)}/s" for name, rate in headlines.items()})
 
 
-def client_times(scale: Scale, ours: real_clients.Release, baseline: real_clients.Release) -> str:
-    loads = {release: partial(release.delivery_ms, DELIVERY_RATE, scale.seconds(2)) for release in (ours, baseline)}
-    (ours_ms,), (baseline_ms,) = in_turns(scale.rounds(5), loads).values()
-    rows = [(f"Median delivery to `run` at {DELIVERY_RATE:,}/s", ms(ours_ms), f"{ours_ms / baseline_ms:.2f}")]
+def client_times(scale: Scale, ours: real_clients.Release) -> str:
+    (delivery_ms,) = medians(ours.delivery_ms(DELIVERY_RATE, scale.seconds(2)) for _ in range(scale.rounds(5)))
+    rows = [(f"Median delivery to `run` at {DELIVERY_RATE:,}/s", ms(delivery_ms))]
 
     records = 30_000  # with fewer, even in a trial, the noise of a command's start could exceed their cost
-    for release in (ours, baseline):
-        cli_costs.prepare(release, records)
+    cli_costs.prepare(ours, records)
     for case in cli_costs.CASES:
-        loads = {release: partial(cli_costs.cost_us, release, case, records) for release in (ours, baseline)}
-        (ours_us,), (baseline_us,) = in_turns(scale.rounds(3), loads).values()
-        rows.append((f"CPU for a record: {case.label}", us(ours_us), f"{ours_us / baseline_us:.2f}"))
-    return table(("Measurement", "Time", f"÷ {real_clients.BASELINE}"), rows)
+        (cost_us,) = medians(cli_costs.cost_us(ours, case, records) for _ in range(scale.rounds(3)))
+        rows.append((f"CPU for a record: {case.label}", us(cost_us)))
+    return table(("Measurement", "Time"), rows)
 
 
 def concurrent_calls(scale: Scale) -> Section:
-    others = (real_clients.BASELINE, three_nodes.NATS_DEFAULT, three_nodes.NATS_SYNCED)
+    others = (three_nodes.NATS_DEFAULT, three_nodes.NATS_SYNCED)
     rows = []
     with calls.systems(scale.root) as loads:
         for case in (*calls.CASES, calls.LIVE):
@@ -214,14 +211,14 @@ def workers_and_readers(scale: Scale) -> Section:
             found = in_turns(scale.rounds(7), {system: partial(load, case, scale.seconds(1)) for system, load in loads.items()})
             if case.rate:
                 label = f"Delivery's p50 at {case.rate:,}/s"
-                ours, *others = (p50_ms for _, p50_ms in found.values())
+                ours, theirs = (p50_ms for _, p50_ms in found.values())
                 shown = ms(ours)
             else:
                 label = "Highest records/s"
-                ours, *others = (rate for rate, _ in found.values())
+                ours, theirs = (rate for rate, _ in found.values())
                 shown = figure(ours)
-            rows.append((case.consumers, label, shown, *(f"{ours / other:.2f}" for other in others)))
-    return Section(table(("Consumers", "Figure", "ayder", f"÷ {pipeline.BASELINE}", "÷ NATS's default"), rows))
+            rows.append((case.consumers, label, shown, f"{ours / theirs:.2f}"))
+    return Section(table(("Consumers", "Figure", "ayder", "÷ NATS's default"), rows))
 
 
 def kv_cluster(scale: Scale) -> Section:
@@ -905,17 +902,8 @@ def key_index(scale: Scale) -> Section:
 
 
 def key_reconnects(scale: Scale) -> Section:
-    release, commit = keys.WITHOUT_INDEX
-    measure = partial(keys.reconnects, scale.root, scale.records(200_000))
-
-    def without_index(source: Path) -> list[float]:
-        with running(source):
-            return measure()
-
-    with checkout(scale.root, commit) as source:
-        found = in_turns(1, {"This release": measure, release: partial(without_index, source)})
-    rows = [(label, *map(duration, figures)) for label, figures in found.items()]
-    return Section(table(("Release", "Resuming: time", "CPU time", "Reloading: time", "CPU time"), rows))
+    figures = keys.reconnects(scale.root, scale.records(200_000))
+    return Section(table(("Resuming: time", "CPU time", "Reloading: time", "CPU time"), [list(map(duration, figures))]))
 
 
 def sizing(scale: Scale) -> Section:
