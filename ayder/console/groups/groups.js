@@ -129,6 +129,8 @@ function groupView({ page, path: [group], signal }) {
   );
   const members = memberList();
   const reset = resetForm(group);
+  const resetSheet = sheet("Reset offsets", reset.element);
+  resetSheet.hidden = true; // until the form has a topic to offer
   const load = async () => {
     const latest = await get(["broker", "groups", group], { signal });
     const { lag, lag_seconds: seconds, removed, partitions } = latest;
@@ -136,6 +138,7 @@ function groupView({ page, path: [group], signal }) {
     members.update(latest.members);
     const topics = [...new Set(partitions.map(({ topic }) => topic))];
     reset.addTopics(topics);
+    resetSheet.hidden = !topics.length;
     const queues = (await queuesOf(group, topics, signal)).filter((queue) => queue.dead_letter);
     const deadLink = (queue) => h("a", { href: `${queueUrl(queue)}?state=dead` }, deadBadge(queue));
     show(
@@ -154,7 +157,7 @@ function groupView({ page, path: [group], signal }) {
   };
   page.append(
     h("p.breadcrumbs", {}, h("a", { href: "#/groups" }, "Consumer groups"), " /"),
-    h("div.title", {}, h("h1", {}, group), sheet("Reset offsets", reset.element)),
+    h("div.title", {}, h("h1", {}, group), resetSheet),
     head,
     table.element,
     members.element,

@@ -52,6 +52,22 @@ def test_a_reset_warns_of_a_consumer_that_does_not_share(browser, node, to):
     assert "without sharing" in browser.until("document.querySelector('form .notice')?.innerText")
 
 
+def test_a_reset_is_not_offered_before_the_groups_topics_have_loaded(browser, node):
+    node.produce("kettles", {"value": "tea"})
+    node.call("POST", "/broker/commit", {"topic": "kettles", "group": "boiling", "partition": 0, "next_offset": 0})
+    sign_in(browser, node)
+    browser.evaluate("""{
+        const [send, released] = [fetch, new Promise((resolve) => (window.release = resolve))];
+        window.fetch = (...request) => released.then(() => send(...request));
+        null;
+    }""")
+    go(browser, "#/groups/boiling")
+    browser.see("Delete group")
+    assert "Reset offsets" not in browser.text()
+    browser.evaluate("release()")
+    browser.see("Reset offsets")
+
+
 def test_a_groups_dead_letter_is_listed_and_redriven(browser, node):
     node.produce("appraisals", {"value": "vase", "partition": 0})
     node.call("PUT", "/broker/groups/appraising/topics/appraisals", {"dead_letter": "appraisals.dead"})
