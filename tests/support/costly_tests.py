@@ -1,21 +1,18 @@
-"""Updates ``costly_tests.txt`` from the files that ``--cpu-times`` writes: ``python -m tests.support.costly_tests FILE...``.
+"""Updates ``costly_tests.txt`` from the times of a run of CI: ``python -m tests.support.costly_tests build/cpu-times/slow.tsv``.
 
-A slow test is *costly* if its average case uses more than ``MIN_CPU_S``. CI runs at least one case of every other slow test, but
-only the cases of a costly one that are in its fifth (``sampling.py``).
-
-Each line of the list has a test's name and, once it has been measured, that average in seconds. A run of CI measures only some
-tests, so the others keep their lines. The list must suit the slowest machine that runs CI, so scale the times of a faster one.
+A slow test is *costly* if its average case uses over ``COSTLY_RATIO`` times the CPU time of the median test in the same run, so
+a slower machine writes the same list. CI runs at least one case of every other slow test, but only the cases of a costly one that
+are in its fifth (``sampling.py``). The costly tests that a run leaves out stay on the list.
 """
 
-import argparse
 import subprocess
 import sys
 import tempfile
 from pathlib import Path
-from statistics import mean
+from statistics import mean, median
 
 PATH = Path(__file__).with_suffix(".txt")
-MIN_CPU_S = 1.0
+COSTLY_RATIO = 10
 NEVER_LISTED = (
     "tests/system/chaos/test_seeded.py",
     "tests/system/chaos/test_sigkill.py::test_nothing_acknowledged_is_lost_to_sigkill",
@@ -31,27 +28,24 @@ NEVER_LISTED = (
 """The beginnings of the names of tests that must run at every commit, whatever they cost."""
 
 
-def read(path=PATH):
-    """Return the seconds of each listed test as text, which is empty if it has never been measured."""
-    lines = [line.partition(" ") for line in path.read_text().splitlines()]
-    return {name: seconds for name, _, seconds in lines}
+def read():
+    return frozenset(PATH.read_text().splitlines())
 
 
 def average_times(lines):
-    """Return the CPU time of each test's average case. Of several measurements of a case, the last counts."""
+    """Return the CPU time of each test's average case."""
     tests = {}
     for line in lines:
         seconds, case = line.split("\t", 1)
-        tests.setdefault(case.partition("[")[0], {})[case] = float(seconds)
-    return {test: mean(cases.values()) for test, cases in tests.items()}
+        tests.setdefault(case.partition("[")[0], []).append(float(seconds))
+    return {test: mean(cases) for test, cases in tests.items()}
 
 
 def updated(listed, times, rotating):
-    """Return the text of the new list. ``rotating`` names the tests that may be on it."""
-    costly = {test: seconds for test, seconds in listed.items() if test not in times}
-    costly |= {test: f"{seconds:.1f}" for test, seconds in times.items() if seconds > MIN_CPU_S}
-    names = sorted(test for test in costly if test in rotating and not test.startswith(NEVER_LISTED))
-    return "".join(f"{test} {costly[test]}".rstrip() + "\n" for test in names)
+    """Return the new list. ``rotating`` names the tests that may be on it."""
+    limit = COSTLY_RATIO * median(times.values())
+    costly = (listed - times.keys()) | {test for test, seconds in times.items() if seconds > limit}
+    return sorted(test for test in costly & rotating if not test.startswith(NEVER_LISTED))
 
 
 def _rotating_tests():
@@ -63,21 +57,6 @@ def _rotating_tests():
         return set(names.read().splitlines())
 
 
-def main():
-    parser = argparse.ArgumentParser(prog="python -m tests.support.costly_tests", description=__doc__)
-    parser.add_argument("files", nargs="+", type=Path, help="such as build/cpu-times/slow.tsv")
-    parser.add_argument("--scale", type=float, default=1.0, help="multiply the measured times by this")
-    options = parser.parse_args()
-    lines = [line for path in options.files for line in path.read_text().splitlines()]
-    times = {test: options.scale * seconds for test, seconds in average_times(lines).items()}
-    before = read()
-    PATH.write_text(updated(before, times, _rotating_tests()))
-    after = read()
-    unmeasured = list(after.values()).count("")
-    print(f"{len(after)} costly tests: {len(after.keys() - before)} added, {len(before.keys() - after)} removed")
-    if unmeasured:
-        print(f"{unmeasured} of them have never been measured")
-
-
 if __name__ == "__main__":
-    main()
+    measured = average_times(Path(sys.argv[1]).read_text().splitlines())
+    PATH.write_text("".join(f"{test}\n" for test in updated(read(), measured, _rotating_tests())))

@@ -29,7 +29,7 @@ import ayder
 from tests.support import costly_tests
 from tests.support.releases import NEWEST, ROOT
 
-COSTLY = frozenset(costly_tests.read())
+COSTLY = costly_tests.read()
 FIFTHS = 5
 
 

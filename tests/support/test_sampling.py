@@ -98,13 +98,14 @@ def test_only_a_costly_test_is_left_out_at_some_commits(at_commit, monkeypatch, 
     assert sum(len(at_commit(commits, [Case(0, "slow")])) for commits in range(5)) == runs
 
 
-def test_the_list_of_costly_tests_follows_the_measured_times():
+@pytest.mark.parametrize("slowness", [0.2, 1, 5])
+def test_every_machine_writes_the_same_list_of_costly_tests(slowness):
     guide = "tests/system/docs/test_guides.py::test_guide"
     measured = {"new[a]": 3, "new[b]": 1, "now cheap": 0.4, "many[a]": 0.9, "many[b]": 0.9, "fast": 5, guide: 9}
-    times = costly_tests.average_times(f"{seconds:7.2f}\t{case}" for case, seconds in measured.items())
-    listed = {"now cheap": "2.0", "earlier": "7.0", "unmeasured": "", "deleted": "3.0"}
-    rotating = {"new", "now cheap", "many", "earlier", "unmeasured", guide}
-    assert costly_tests.updated(listed, times, rotating) == "earlier 7.0\nnew 2.0\nunmeasured\n"
+    measured |= {f"typical {number}": 0.1 for number in range(9)}
+    times = costly_tests.average_times(f"{slowness * seconds:7.2f}\t{case}" for case, seconds in measured.items())
+    rotating = {"new", "now cheap", "many", "left out", guide}
+    assert costly_tests.updated({"now cheap", "left out", "deleted"}, times, rotating) == ["left out", "new"]
 
 
 def test_the_tests_that_are_never_listed_exist():
