@@ -22,8 +22,8 @@ class Search(NamedTuple):
     """Whether every node gets two frontends (``tests/support/frontends.py``)."""
     more_examples: bool = True
     """Whether property tests try more examples than usual. With frontends they never do."""
-    covers: tuple[str, ...] = ()
-    """The packages of ``ayder``, and the stems of ``OTHER_PARTS``, whose change ends its verdict. No job may omit this."""
+    subject: tuple[str, ...] = ()
+    """The paths outside the ``CORE`` whose change ends its verdict too."""
 
     @property
     def can_resume(self) -> bool:
@@ -46,94 +46,79 @@ REST_OF_SLOW_TIER = "-m '(slow or chaos) and not (soak or extra or smoke or hypo
 )
 EXTRA_CASES = "-m 'extra and not (soak or hypothesis)'"
 
-LOG = ("model", "storage")
-CONSENSUS = (*LOG, "raft")
-REPLICATED_STATE = (*CONSENSUS, "broker", "kv", "node")
-SERVER = (*REPLICATED_STATE, "config", "http", "runtime", "supervision")
-REQUESTS = ("formats", "http", "schedules", "schemas", "streams")
-QUERIES = ("broker", "schemas", "streams")
-NODE = (*SERVER, *REQUESTS, "archive")
-OTHER_PARTS = ("constraints", "deploy", "examples", "hatch_build.py", "pyproject.toml", "release")
-"""The code outside ``ayder`` that a job can cover."""
-PACKAGE = (*NODE, "__init__", "__main__", "cli", "client", "console", "javascript", "py", "spark")
-EVERYTHING = (*PACKAGE, *(name.partition(".")[0] for name in OTHER_PARTS))
+CORE = ("ayder/raft", "ayder/storage", "ayder/kv", "ayder/broker/state", "ayder/streams/continuous")
+"""A change to these ends every verdict. Any other fix needs only CI, and the jobs that have it as their subject."""
+PARSERS = ("ayder/formats", "ayder/http/connection")
+FRONTENDS = ("ayder/http/frontends",)
+CLUSTER = ("ayder/node/cluster",)
+QUERIES = ("ayder/streams",)
+PACKAGING = ("constraints", "hatch_build.py", "pyproject.toml")
 
 IN_ONE_THREAD = (
-    Search("simulated clusters, fresh seeds", "tests.system.sim --minutes {minutes}", 4, covers=REPLICATED_STATE),
-    Search("simulated clusters whose disks decay", "tests.system.sim --decay --minutes {minutes}", 3, covers=REPLICATED_STATE),
-    Search("simulated clusters on slow links", "tests.system.sim --links --minutes {minutes}", 1, covers=REPLICATED_STATE),
+    Search("simulated clusters, fresh seeds", "tests.system.sim --minutes {minutes}", 4, subject=("ayder/broker/writing",)),
     Search(
-        "simulated clusters on stale directories", "tests.system.sim --restore --minutes {minutes}", 1, covers=REPLICATED_STATE
+        "simulated clusters whose disks decay",
+        "tests.system.sim --decay --minutes {minutes}",
+        3,
+        subject=("ayder/broker/cleaning",),
     ),
-    Search("every branch of the Raft rules", "tests.system.sim.branches", 0, covers=("raft",)),
-    Search("other soak tests", f"{PYTEST} --numprocesses 4 -m 'soak and not chaos' {IGNORE_OWN_SEARCHES}", 0, covers=EVERYTHING),
-    Search("aging, fresh seeds", f"{PYTEST} -m 'soak and not chaos' {AGING}", 0, covers=PACKAGE),
-    Search("large state at full size", f"{PYTEST} -m soak {SIZE}", 0, covers=NODE),
-    Search("every cell of the damage table", "tests.system.damage", 0, covers=PACKAGE),
-    Search("every cell of the value table", "tests.system.values", 0, covers=("schemas",)),
-    Search("HTTP and aging tests with frontends", f"{PYTEST} {' '.join(HTTP_TESTS)}", 0, frontends=True, covers=PACKAGE),
-    *(
-        Search(f"make test on Python {version}, shuffled", f"tests.system.other_python {version}", 0, covers=EVERYTHING)
-        for version in NEWER_PYTHONS
-    ),
-    Search("mutants of the protocol", "tests.system.sim --mutants --mutant-seconds 3", 0, covers=("raft",)),
-    Search("every run of three small nodes", "tests.system.sim.explore --minutes 1", 0, covers=("raft",)),
-    Search("disks after power cuts", "tests.storage --minutes {minutes}", 5, covers=LOG),
-    Search("parser fuzzers", f"{PYTEST} tests/fuzz", 1, True, covers=REQUESTS),
-    Search("malformed requests", "tests.http.test_fuzzed_requests {seed} 20000", 1, True, covers=REQUESTS),
+    Search("simulated clusters on slow links", "tests.system.sim --links --minutes {minutes}", 1),
+    Search("simulated clusters on stale directories", "tests.system.sim --restore --minutes {minutes}", 1),
+    Search("every branch of the Raft rules", "tests.system.sim.branches", 0),
+    Search("other soak tests", f"{PYTEST} --numprocesses 4 -m 'soak and not chaos' {IGNORE_OWN_SEARCHES}", 0),
+    Search("aging, fresh seeds", f"{PYTEST} -m 'soak and not chaos' {AGING}", 0),
+    Search("large state at full size", f"{PYTEST} -m soak {SIZE}", 0),
+    Search("every cell of the damage table", "tests.system.damage", 0, subject=("ayder/broker/local_state",)),
+    Search("every cell of the value table", "tests.system.values", 0, subject=("ayder/schemas",)),
+    Search("HTTP and aging tests with frontends", f"{PYTEST} {' '.join(HTTP_TESTS)}", 0, frontends=True, subject=FRONTENDS),
+    *(Search(f"make test on Python {version}, shuffled", f"tests.system.other_python {version}", 0) for version in NEWER_PYTHONS),
+    Search("mutants of the protocol", "tests.system.sim --mutants --mutant-seconds 3", 0),
+    Search("every run of three small nodes", "tests.system.sim.explore --minutes 1", 0),
+    Search("disks after power cuts", "tests.storage --minutes {minutes}", 5),
+    Search("parser fuzzers", f"{PYTEST} tests/fuzz", 1, True, subject=PARSERS),
+    Search("malformed requests", "tests.http.test_fuzzed_requests {seed} 20000", 1, True, subject=PARSERS),
 )
 WHOLE_NODES = (
-    Search("properties, fresh examples", f"{PYTEST} -m hypothesis", 0, covers=PACKAGE),
-    Search("soak tests with processes", f"{PYTEST} --numprocesses 2 -m 'soak and chaos' --ignore={IMAGE}", 0, covers=EVERYTHING),
-    Search(
-        "the rest of the slow tier, shuffled",
-        f"{PYTEST} --numprocesses 4 {REST_OF_SLOW_TIER}",
-        0,
-        more_examples=False,
-        covers=EVERYTHING,
-    ),
-    Search("the cases that CI leaves out", f"{PYTEST} --numprocesses 4 {EXTRA_CASES}", 0, more_examples=False, covers=EVERYTHING),
-    Search("a plain user with an archive", "tests.system.plain_user archive", 0, covers=EVERYTHING),
-    Search("a plain user with the sdist", "tests.system.plain_user sdist", 0, covers=EVERYTHING),
-    Search("the image, built and started", f"{PYTEST} -m soak {IMAGE}", 0, covers=EVERYTHING),
-    Search("the single executable", f"{PYTEST} -m soak {EXECUTABLE}", 0, covers=EVERYTHING),
+    Search("properties, fresh examples", f"{PYTEST} -m hypothesis", 0),
+    Search("soak tests with processes", f"{PYTEST} --numprocesses 2 -m 'soak and chaos' --ignore={IMAGE}", 0),
+    Search("the rest of the slow tier, shuffled", f"{PYTEST} --numprocesses 4 {REST_OF_SLOW_TIER}", 0, more_examples=False),
+    Search("the cases that CI leaves out", f"{PYTEST} --numprocesses 4 {EXTRA_CASES}", 0, more_examples=False),
+    Search("a plain user with an archive", "tests.system.plain_user archive", 0, subject=PACKAGING),
+    Search("a plain user with the sdist", "tests.system.plain_user sdist", 0, subject=PACKAGING),
+    Search("the image, built and started", f"{PYTEST} -m soak {IMAGE}", 0, subject=(*PACKAGING, "deploy/Dockerfile")),
+    Search("the single executable", f"{PYTEST} -m soak {EXECUTABLE}", 0, subject=(*PACKAGING, "release/executable")),
     Search(
         "limits and chaos tests with frontends",
         f"{PYTEST} --numprocesses 2 {' '.join(PROCESS_TESTS)}",
         0,
         frontends=True,
-        covers=PACKAGE,
+        subject=FRONTENDS,
     ),
     Search(
-        "clusters with frontends under faults",
-        "tests.system.cluster --minutes {minutes}",
-        2,
-        frontends=True,
-        covers=("http", "runtime"),
+        "clusters with frontends under faults", "tests.system.cluster --minutes {minutes}", 2, frontends=True, subject=FRONTENDS
     ),
     Search(
         "workers that crash while leaders die",
         f"{PYTEST} tests/system/cluster/test_queue_chaos.py",
         1,
         True,
-        covers=("broker", "client"),
+        subject=("ayder/broker/queues", "ayder/client/workers"),
     ),
-    Search("requests at each documented limit", "tests.system.limits --minutes 0 --seed {seed}", 0, covers=NODE),
+    Search("requests at each documented limit", "tests.system.limits --minutes 0 --seed {seed}", 0, subject=PARSERS),
+    Search("requests that combine limits", "tests.system.limits --skip-edges --minutes {minutes} --seed {seed}", 1),
+    Search("a node killed or without power", "tests.system.chaos --minutes {minutes}", 2, subject=("ayder/model",)),
+    Search("clusters under faults", "tests.system.cluster --minutes {minutes}", 5, subject=CLUSTER),
     Search(
-        "requests that combine limits", "tests.system.limits --skip-edges --minutes {minutes} --seed {seed}", 1, covers=REQUESTS
+        "clusters whose threads switch anywhere",
+        "tests.system.cluster --switch-threads --minutes {minutes}",
+        2,
+        subject=("ayder/runtime",),
     ),
-    Search("a node killed or without power", "tests.system.chaos --minutes {minutes}", 2, covers=SERVER),
-    Search("clusters under faults", "tests.system.cluster --minutes {minutes}", 5, covers=SERVER),
-    Search(
-        "clusters whose threads switch anywhere", "tests.system.cluster --switch-threads --minutes {minutes}", 2, covers=SERVER
-    ),
-    Search(
-        "leadership transfers", "tests.system.cluster.leadership_transfer --kills --minutes {minutes}", 1, covers=("node", "raft")
-    ),
-    Search("lost clusters and their archives", "tests.archive --minutes {minutes}", 1, covers=(*LOG, "archive", "node")),
-    Search("KV clients under faults", "tests.system.cluster.kv_chaos --minutes {minutes}", 2, covers=(*CONSENSUS, "kv")),
-    Search("queries on a node that dies", "tests.system.chaos.stream_chaos --minutes {minutes}", 1, covers=QUERIES),
-    Search("queries on a node without power", "tests.system.chaos.stream_chaos --power --minutes {minutes}", 1, covers=QUERIES),
-    Search("queries while leaders die", "tests.system.cluster.stream_chaos --minutes {minutes}", 2, covers=QUERIES),
+    Search("leadership transfers", "tests.system.cluster.leadership_transfer --kills --minutes {minutes}", 1, subject=CLUSTER),
+    Search("lost clusters and their archives", "tests.archive --minutes {minutes}", 1, subject=("ayder/archive",)),
+    Search("KV clients under faults", "tests.system.cluster.kv_chaos --minutes {minutes}", 2),
+    Search("queries on a node that dies", "tests.system.chaos.stream_chaos --minutes {minutes}", 1, subject=QUERIES),
+    Search("queries on a node without power", "tests.system.chaos.stream_chaos --power --minutes {minutes}", 1, subject=QUERIES),
+    Search("queries while leaders die", "tests.system.cluster.stream_chaos --minutes {minutes}", 2, subject=QUERIES),
 )
 SEARCHES = (*IN_ONE_THREAD, *WHOLE_NODES)

@@ -1,121 +1,105 @@
 """``make soak-status``: list the jobs of the soak that have no clean verdict for this checkout, and fail if there are any.
 
-``make soak`` writes each job's last verdict to ``soak_verdicts.json``, which is committed. A verdict has a digest of the job's
-command and of the code that it ``covers``, and *holds* while they are unchanged. A change to the tests alone ends no verdict.
+``soak_verdicts.json``, which is committed, has the status of each job, with a digest of its command, the version, the ``CORE``
+and the job's ``subject``. A status *holds* while that digest is unchanged. Comments, docstrings and formatting in Python files
+are no part of it, nor are Markdown files and tests.
 """
 
 from __future__ import annotations
 
+import ast
+import functools
 import hashlib
 import json
 import subprocess
 import sys
 import threading
-from collections.abc import Mapping, Sequence
+import time
 from pathlib import Path
-from typing import NamedTuple
 
-from tests.system.soak_jobs import OTHER_PARTS, SEARCHES, Search
+import attrs
+
+import ayder
+from tests.system.soak_jobs import CORE, SEARCHES, Search
 
 ROOT = Path(__file__).parents[2]
 PATH = Path(__file__).with_suffix(".json")
 
 
-class Source(NamedTuple):
-    """The code that a run tests."""
+@attrs.define
+class Status:
+    """How far a job has come with the code that has this ``digest``."""
 
-    commit: str
-    """It ends in ``-dirty`` if there are uncommitted changes."""
-    digests: dict[str, str]
-    """A digest of each package or top-level module of ``ayder``, of each of ``OTHER_PARTS``, and of ``tests``."""
-
-    @classmethod
-    def read(cls, root: Path) -> Source:
-        commit = _git(root, "describe", "--always", "--dirty", "--exclude=*").strip()
-        parts = [path for path in (root / "ayder").iterdir() if _files(path)]
-        parts += [root / name for name in (*OTHER_PARTS, "tests")]
-        return cls(commit or "no commit", {path.stem: source_digest(path) for path in parts})
-
-    def changes_since(self, digests: dict[str, str]) -> set[str]:
-        return {name for name, _ in self.digests.items() ^ digests.items()}
-
-
-def _git(directory: Path, *words: str) -> str:
-    return subprocess.run(["git", *words], cwd=directory, capture_output=True, text=True, check=False).stdout
-
-
-def _files(part: Path) -> list[Path]:
-    """Return the files of a module or directory, whether or not they are committed, but none that a build or the soak writes."""
-    listed = _git(part.parent, "ls-files", "-z", "--cached", "--others", "--exclude-standard", "--", part.name)
-    paths = {part.parent / name for name in listed.split("\0") if name} or {part, *part.rglob("*")}
-    sources = [path for path in paths if {"__pycache__", ".ruff_cache"}.isdisjoint(path.parts) and path.suffix != ".so"]
-    return sorted(path for path in sources if path.is_file() and path.name != PATH.name)
-
-
-def source_digest(part: Path) -> str:
-    digest = hashlib.sha256()
-    for path in _files(part):
-        digest.update(path.relative_to(part).as_posix().encode() + b"\0" + path.read_bytes())
-    return digest.hexdigest()[:12]
-
-
-def job_digest(job: Search, digests: Mapping[str, str]) -> str:
-    """Return a digest of what a job runs, and of the code that it covers. ``digests`` are those of a ``Source``."""
-    covered = {name: digests.get(name) for name in sorted(job.covers)}
-    described = json.dumps([job.words, job.share, job.frontends, covered])
-    return hashlib.sha256(described.encode()).hexdigest()[:12]
-
-
-class Verdict(NamedTuple):
-    is_clean: bool
     digest: str
-    commit: str
-    seed: int
+    seed: int = attrs.Factory(lambda: time.time_ns() // 1000 % 1_000_000)
+    searched_s: float = 0.0
+    """How much of a search's time has been used by rounds that ran to their end."""
+    is_finished: bool = False
+    has_failed: bool = False
+
+    @property
+    def verdict(self) -> str:
+        if self.has_failed:
+            return "FOUND"
+        return "clean" if self.is_finished else "to do"
 
 
 class Verdicts:
-    """The file of verdicts. Both lanes of a run write it."""
+    """The file of statuses, for the code in the checkout ``root``. Both lanes of a run write it."""
 
-    def __init__(self, path: Path) -> None:
+    def __init__(self, path: Path, root: Path) -> None:
         self._path = path
+        self._root = root
         self._writing = threading.Lock()
+        # Each part is read once, so that all jobs of a run get the same digest for it.
+        self._digest_of = functools.cache(self._read_digest)
 
-    def _read(self) -> dict[str, Verdict]:
-        stored = json.loads(self._path.read_text()) if self._path.exists() else {}
-        return {name: Verdict(**fields) for name, fields in stored.items()}
+    def status(self, job: Search) -> Status:
+        """Return the job's status if it holds, or else a new one. After a failure, the new one has the seed that failed."""
+        code = [self._digest_of(part) for part in (*CORE, *job.subject)]
+        digest = _hash([ayder.__version__, job.words, job.share, job.frontends, code])
+        stored = Status(**self._read().get(job.name, {"digest": ""}))
+        if stored.digest == digest:
+            return stored
+        return Status(digest, stored.seed) if stored.has_failed else Status(digest)
 
-    def record(self, job: Search, verdict: Verdict) -> None:
+    def save(self, job: Search, status: Status) -> None:
         with self._writing:
-            verdicts = self._read() | {job.name: verdict}
-            lines = [f"  {json.dumps(name)}: {json.dumps(one._asdict())}" for name, one in sorted(verdicts.items())]
+            statuses = self._read() | {job.name: attrs.asdict(status)}
+            lines = [f"  {json.dumps(name)}: {json.dumps(fields)}" for name, fields in sorted(statuses.items())]
             new = self._path.with_suffix(".new")
             new.write_text("{\n" + ",\n".join(lines) + "\n}\n")
             new.replace(self._path)
 
-    def current(self, job: Search, source: Source) -> Verdict | None:
-        """Return a job's verdict if it holds for ``source``."""
-        verdict = self._read().get(job.name)
-        return verdict if verdict is not None and verdict.digest == job_digest(job, source.digests) else None
+    def _read(self) -> dict[str, dict]:
+        return json.loads(self._path.read_text()) if self._path.exists() else {}
 
-    def missing(self, jobs: Sequence[Search], source: Source) -> list[str]:
-        """Return a line for each job that has no clean verdict for ``source``."""
-        lines = []
-        verdicts = self._read()
-        for job in jobs:
-            verdict = verdicts.get(job.name)
-            if verdict is None:
-                lines.append(f"{job.name:42} has no verdict")
-            elif not verdict.is_clean:
-                lines.append(f"{job.name:42} failed at {verdict.commit}, with the seed {verdict.seed}")
-            elif self.current(job, source) is None:
-                lines.append(f"{job.name:42} covers code that has changed since {verdict.commit}")
-        return lines
+    def _read_digest(self, part: str) -> str:
+        """Digest the files of a part whether or not they are committed, but none that a build writes."""
+        command = ["git", "ls-files", "-z", "--cached", "--others", "--exclude-standard", "--", part, ":!*.md"]
+        names = subprocess.check_output(command, cwd=self._root, text=True).split("\0")
+        return _hash({name: _code(self._root / name) for name in sorted(names) if (self._root / name).is_file()})
+
+
+def _code(path: Path) -> str:
+    if path.suffix != ".py":
+        return path.read_bytes().hex()
+    tree = ast.parse(path.read_bytes())
+    for node in ast.walk(tree):
+        if isinstance(getattr(node, "body", None), list):
+            node.body = [one for one in node.body if not (isinstance(one, ast.Expr) and isinstance(one.value, ast.Constant))]
+    return ast.dump(tree)
+
+
+def _hash(value: object) -> str:
+    return hashlib.sha256(json.dumps(value).encode()).hexdigest()[:12]
 
 
 def main() -> int:
-    missing = Verdicts(PATH).missing(SEARCHES, Source.read(ROOT))
-    for line in missing:
-        print(line)
+    verdicts = Verdicts(PATH, ROOT)
+    missing = {job.name: verdict for job in SEARCHES if (verdict := verdicts.status(job).verdict) != "clean"}
+    for name, verdict in missing.items():
+        print(f"{name:42} {verdict}")
     print(f"{len(SEARCHES) - len(missing)} of {len(SEARCHES)} jobs have a clean verdict for this code", file=sys.stderr)
     return 1 if missing else 0
 
