@@ -1,8 +1,8 @@
 """Full-text search of the manual, using a temporary SQLite FTS5 index with one row per section.
 
-A query is a list of keywords, or a question. Keywords find the sections that have all of them, or failing that any of them.
-A question always finds those with any of its words, because its answer seldom repeats them all. A word also matches the terms
-that the glossary's table of synonyms gives for it.
+A query is a list of keywords, or a question. It finds the sections with any of its words, because the answer seldom repeats them
+all. A section ranks higher the more of them it has, above all in its heading and its first paragraph, which say what it is about.
+A word also matches the terms that the glossary's table of synonyms gives for it.
 """
 
 from __future__ import annotations
@@ -20,14 +20,16 @@ from ayder.cli.exit_codes import REFUSED, CommandExit, UsageError
 if TYPE_CHECKING:
     from sqlite3 import Connection
 
-_SCHEMA: Final = "CREATE VIRTUAL TABLE sections USING fts5(page UNINDEXED, title, heading, body, tokenize='porter unicode61')"
+_SCHEMA: Final = (
+    "CREATE VIRTUAL TABLE sections USING fts5(page UNINDEXED, title, heading, body, opening, tokenize='porter unicode61')"
+)
 _SYNONYMS: Final = ("reference/glossary", "Synonyms")
 """The page and heading of the table of synonyms."""
 _STOP_WORD: Final = re.compile(
     "a|about|am|an|and|another|any|are|as|at|avoid|be|between|by|can|can t|could|did|do|does|doesn t|don t|enable|for|from|"
-    "get|handle|happens?|has|have|how|i|i m|if|in|into|is|isn t|it|its|make|me|my|need|of|on|or|our|possible|set up|should|so|"
-    "some|supports?|that|the|their|them|there|this|to|use|using|want|was|way|we|what|when|where|which|who|why|will|with|"
-    "without|won t|would|you|your"
+    "get|handle|happens?|has|have|how|i|i m|if|in|into|is|isn t|it|its|like|make|me|my|need|of|on|or|our|possible|set up|should|"
+    "so|some|something|supports?|that|the|their|them|there|this|to|use|using|want|was|way|we|what|when|where|which|who|why|"
+    "will|with|without|won t|would|you|your"
 )
 """Words that make a query a question, and say nothing about its subject. They are spelled as ``_words`` returns them."""
 _HEADING_WEIGHT: Final = 0.5
@@ -49,6 +51,8 @@ _MARKUP: Final = re.compile(
 """Link targets, anchors, comments and formatting, which are neither searched nor shown."""
 _BREAK: Final = re.compile(r"\n(?=\n|\||\* |```)|(?<=[.:])\s+(?=[A-Z])")
 """The end of a paragraph, table row, list item or sentence."""
+_END_OF_OPENING: Final = re.compile(r"^(?:$|\||\* |```)", re.MULTILINE)
+"""A blank line, or the start of a table, list or code."""
 _MARK: Final = "\x01"
 _CONTEXT_CHARS: Final = 115
 
@@ -67,24 +71,23 @@ class Match(NamedTuple):
 def search(pages: Mapping[str, str], query: str) -> list[Match]:
     """Return the sections of ``pages`` (Markdown by name) that match ``query``, best match first.
 
-    Case and English word endings are ignored. A word with punctuation, such as ``ttl_ms``, must match as a phrase.
+    Case and English word endings are ignored. A word with punctuation, such as ``ttl_ms``, matches as a phrase if it can.
     """
-    words = _words(query)
-    if not words:
+    if not _words(query):
         raise UsageError("--search needs a word that contains a letter or digit")
-    keywords = [word for word in words if not _STOP_WORD.fullmatch(word)] or words
-    is_question = keywords != words
-
-    terms = _terms(keywords, _synonyms(pages))
-    phrases = [[" ".join(pair) for pair in product(first, second)] for first, second in pairwise(terms)]
-    if is_question:
-        phrases.append([" ".join(words)])  # it may be a name after all, such as "kv get"
 
     with _index(pages) as index:
+        words = _words(" ".join(_split_if_unknown(index, word) for word in query.split()))
+        keywords = [word for word in words if not _STOP_WORD.fullmatch(word)] or words
+        is_question = keywords != words
+
+        terms = _terms(keywords, _synonyms(pages))
+        phrases = [[" ".join(pair) for pair in product(first, second)] for first, second in pairwise(terms)]
+        if is_question:
+            phrases.append([" ".join(words)])  # it may be a name after all, such as "kv get"
+
         scores = _scores(index, terms, phrases)
-        expressions = [_any_of(term) for term in terms]
-        rows = [] if is_question else _matches(index, " AND ".join(expressions))
-        rows = rows or _matches(index, " OR ".join(expressions))
+        rows = _matches(index, " OR ".join(map(_any_of, terms)))
         named = Counter[int]() if is_question else _named_sections(index, keywords)
 
     def rank(row: tuple[int, Match]) -> tuple[bool, int, float]:
@@ -102,10 +105,17 @@ def _words(query: str) -> list[str]:
     return [" ".join(parts) for word in text.split() if (parts := re.findall(r"[^\W_]+", word))]
 
 
+def _split_if_unknown(index: Connection, word: str) -> str:
+    """Return ``word``, or its parts if no section has it. Another system's ``max.bytes`` or ``MaxBytes`` says what it is for."""
+    if any(_bm25(index, f'"{phrase}"') for phrase in _words(word)):
+        return word
+    return re.sub(r"[._=-]|(?<=[a-z])(?=[A-Z][a-z])", " ", word)
+
+
 def _synonyms(pages: Mapping[str, str]) -> dict[str, list[str]]:
     """Return the manual's terms for each of the other words in the glossary's table, and for their inflections."""
     page, heading = _SYNONYMS
-    table = next((body for _, name, body in _sections(pages.get(page, "")) if name == heading), "")
+    table = next((body for _, name, body, _ in _sections(pages.get(page, "")) if name == heading), "")
     rows = [line.split(" | ") for line in table.splitlines() if " | " in line]
     synonyms = defaultdict(list)
     for term, other_words in rows[1:]:
@@ -146,9 +156,9 @@ def _index(pages: Mapping[str, str]) -> Iterator[Connection]:
         except sqlite3.OperationalError:
             raise unavailable from None
         for page, text in pages.items():
-            for title, heading, body in _sections(text):
+            for title, heading, body, opening in _sections(text):
                 if (page, heading) != _SYNONYMS:
-                    index.execute("INSERT INTO sections VALUES (?, ?, ?, ?)", (page, title, heading, body))
+                    index.execute("INSERT INTO sections VALUES (?, ?, ?, ?, ?)", (page, title, heading, body, opening))
         yield index
 
 
@@ -204,7 +214,7 @@ def _term_scores(index: Connection, term: _Term) -> dict[int, float]:
 
 def _bm25(index: Connection, expression: str) -> dict[int, float]:
     # SQLite negates the score. The arguments weight the columns.
-    return dict(index.execute("SELECT rowid, -bm25(sections, 0, 4, 8, 1) FROM sections(?)", [expression]))
+    return dict(index.execute("SELECT rowid, -bm25(sections, 0, 4, 8, 1, 3) FROM sections(?)", [expression]))
 
 
 def _matches(index: Connection, expression: str) -> list[tuple[int, Match]]:
@@ -212,8 +222,8 @@ def _matches(index: Connection, expression: str) -> list[tuple[int, Match]]:
     return [(section, Match(page, heading, _context(body))) for section, page, heading, body in rows]
 
 
-def _sections(text: str) -> Iterator[tuple[str, str, str]]:
-    """Yield the page title, heading and plain text of each section. The text has one sentence or row per line."""
+def _sections(text: str) -> Iterator[tuple[str, str, str, str]]:
+    """Yield each section's page title, heading, plain text and opening paragraph. The text has one sentence or row per line."""
     sections: list[tuple[str, list[str]]] = []
     in_code = False
     for line in text.splitlines():
@@ -223,7 +233,9 @@ def _sections(text: str) -> Iterator[tuple[str, str, str]]:
         else:
             sections[-1][1].append(line)
     for heading, lines in sections:
-        yield sections[0][0], heading, "\n".join(filter(None, map(_plain, _BREAK.split("\n".join(lines)))))
+        markdown = "\n".join(lines).strip()
+        body = "\n".join(filter(None, map(_plain, _BREAK.split(markdown))))
+        yield sections[0][0], heading, body, _plain(_END_OF_OPENING.split(markdown)[0])
 
 
 def _plain(markdown: str) -> str:
