@@ -17,8 +17,10 @@ HYPERCORN = "import sys\nfrom hypercorn.__main__ import main\nsys.exit(main(sys.
 class HypercornCluster(Cluster):
     """Each node advertises its port in ``tls_ports``. The methods of ``Cluster`` use a second port, without TLS."""
 
-    def __init__(self, directory, size=3):
+    def __init__(self, directory, size=3, *, prelude=""):
+        """Each node runs the code ``prelude`` before it starts."""
         super().__init__(directory, size, tls=True)
+        self._prelude = prelude
         self.forwards = True
         self.tls_ports = dict(zip(self.names, free_ports(size), strict=True))
         self.authority = directory / "https-ca.pem"
@@ -39,7 +41,7 @@ class HypercornCluster(Cluster):
         flags = ["--worker-class", "trio", "--workers", "0"]
         flags += ["--certfile", str(self._certificate), "--keyfile", str(self._certificate)]
         flags += ["--bind", f"127.0.0.1:{self.tls_ports[name]}", "--insecure-bind", f"127.0.0.1:{self.client_ports[name]}"]
-        return [sys.executable, "-c", HYPERCORN, *flags, "ayder.http.asgi:app"]
+        return [sys.executable, "-c", self._prelude + HYPERCORN, *flags, "ayder.http.asgi:app"]
 
     def _environment(self, name, data, _settings):
         files = {"AYDER_CONFIG": str(self._directory / name / "ayder.toml"), "SSL_CERT_FILE": str(self.authority)}

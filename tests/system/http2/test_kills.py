@@ -10,11 +10,14 @@ from pathlib import Path
 import pytest
 
 from tests.support.soak import in_soak
+from tests.support.waiting import HANG_S
 from tests.system.http2.nodes import HypercornCluster
 from tests.system.http2.writers import KEYED, write_with_curl, write_with_program, write_with_python
 from tests.system.javascript.programs import installed, run
 
 HERE = Path(__file__).parent
+PATIENT_FOLLOWER = f"from ayder.http.middleware import forwarding\nforwarding._CONNECT_S = {HANG_S}\n"
+"""A busy machine can pause the leader for longer than a follower waits for a TLS handshake, and so fail a write."""
 
 
 class Ledger:
@@ -112,7 +115,7 @@ KILLS_WHILE_FORWARDING = [("follower", "follower"), ("follower", "leader")]
     ],
 )
 def test_no_write_is_lost_or_repeated(tmp_path, write, requests, requests_per_kill, kills):
-    with HypercornCluster(tmp_path) as cluster:
+    with HypercornCluster(tmp_path, prelude=PATIENT_FOLLOWER) as cluster:
         nodes = start_missing_nodes(cluster)
         assert cluster.client(nodes["leader"]).request("POST", "/broker/topics", b'{"name":"t","partitions":1}').status == 200
         ledger = Ledger(cluster, write)

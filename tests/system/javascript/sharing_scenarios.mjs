@@ -292,10 +292,17 @@ export async function aHandlerThatNeverAwaitsLetsTheEventLoopRun() {
 export async function aHandlerThatBlocksForSecondsWaitsForAHeartbeat() {
   await create();
   await fill(range(2));
-  let beats = 0;
-  const heartbeat = (pass) => pass().finally(() => (beats += 1));
   const beatsAtCall = [];
-  const handle = () => beatsAtCall.push(beats) === 1 && block(2100);
+  let [beats, onHeartbeat] = [0, undefined];
+  function heartbeat(pass) {
+    onHeartbeat?.();
+    return pass().finally(() => (beats += 1));
+  }
+  async function handle() {
+    // Once the next heartbeat has arrived, the member has read the response to each one that has been counted.
+    if (beatsAtCall.length === 0) await new Promise((resolve) => (onHeartbeat = resolve));
+    if (beatsAtCall.push(beats) === 1) block(2100);
+  }
   await new Running({ via: await intercepting({ heartbeat }), handle }).stopAfter(2);
   assert.ok(beatsAtCall[1] > beatsAtCall[0]);
 }
