@@ -16,7 +16,7 @@ import time
 import traceback
 from pathlib import Path
 
-from bench import page
+from bench import headlines, page
 from bench.node import REPOSITORY, fresh_directory
 from bench.provenance import Setup
 from bench.requirements import require
@@ -67,7 +67,7 @@ def clear(output: Path, setup: Setup) -> None:
     texts = dict.fromkeys(SECTIONS, "Not measured.") | {"setup": setup.table()}
     for path in page.SECTION_PAGES:
         page.fill(output / path, texts)
-    page.fill(output / page.README, {"headlines": page.readme_table({})})
+    write_headlines(output)
 
 
 def write(output: Path, name: str, section: Section) -> None:
@@ -75,8 +75,11 @@ def write(output: Path, name: str, section: Section) -> None:
         page.fill(output / path, {name: section.text})
     if section.chart:
         (output / page.CHART).write_text(section.chart)
-    readme = output / page.README
-    page.fill(readme, {"headlines": page.readme_table(section.headlines, readme.read_text())})
+    write_headlines(output)
+
+
+def write_headlines(output: Path) -> None:
+    page.fill(output / page.README, headlines.tables((output / page.PAGE).read_text()))
 
 
 def main() -> None:

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import math
 import re
-from collections import defaultdict
 from collections.abc import Iterable, Mapping, Sequence
 from pathlib import Path
 
@@ -46,38 +45,3 @@ def fill(path: Path, texts: Mapping[str, str]) -> None:
         return f"{match[1]}\n{texts[match[2]]}\n\n{match[3]}" if match[2] in texts else match[0]
 
     path.write_text(REGION.sub(replaced, path.read_text()))
-
-
-def readme_table(headlines: Mapping[str, str], previous: str = "") -> str:
-    """Return the README's table. A row that has none of ``headlines`` stays as it is in the text ``previous``.
-
-    The measured figures in a row must come from one experiment.
-    """
-    rows = [
-        (
-            "**Single durable writes of 64 bytes to three nodes, at a fixed rate**",
-            "**{fixed_rate}**",
-            "The C program, which waits for neither a disk nor a follower: 49,871/s, p99 3.46 ms",
-        ),
-        (
-            "Single writes to three nodes, with TLS and 20 live consumers",
-            "{consumed}",
-            "NATS JetStream {consumed_nats}: {consumed_synced} if it also syncs each write, {consumed_default} by default",
-        ),
-        (
-            "A Python worker's backlog on three nodes, with synced acknowledgements",
-            "{python_worker}",
-            "nats-py, which waits for no acknowledgement: {nats_py}",
-        ),
-        ("The same in JavaScript", "{javascript_worker}", "nats.js, likewise: {nats_js}"),
-        ("Batches of 1,000 to three nodes", "{batches_3}", ""),
-        ("Pause in writes when the leader's process is killed", "{failover}", ""),
-        ("A follower catches up on 8 million records", "{catch_up}", "The C program: 40 to 50 s"),
-    ]
-    figures = defaultdict(lambda: "not measured", headlines)
-    cells = []
-    for row in rows:
-        is_measured = any(f"{{{name}}}" in row[1] for name in headlines)
-        kept = None if is_measured else re.search(rf"^\| ({re.escape(row[0])}) \| (.*) \| (.*) \|$", previous, re.MULTILINE)
-        cells.append(kept.groups() if kept else [cell.format_map(figures) for cell in row])
-    return table(("Experiment", "ayder", "For comparison"), cells)

@@ -36,7 +36,6 @@ from bench import (
     modes,
     pipeline,
     produce,
-    provenance,
     queries,
     raw_http,
     real_clients,
@@ -79,8 +78,6 @@ class Scale(NamedTuple):
 
 class Section(NamedTuple):
     text: str
-    headlines: Mapping[str, str] = {}
-    """The figures that the README repeats."""
     chart: str = ""
 
 
@@ -134,23 +131,17 @@ def consumers(scale: Scale) -> Section:
         table(("System", "Commits", "Highest records/s", "÷ the first row", "Leader's CPU", "Load generator's CPU"), rates),
         table(("System", "Commits", "Records/s", "Delivery: p50", "p99"), [(*key, *cells) for key, cells in deliveries.items()]),
     )
-
-    headlines = {"consumed_nats": provenance.nats_version()}
-    synced = (three_nodes.NATS_SYNCED, live_consumers.NATS_ACKS)
-    default = (three_nodes.NATS_DEFAULT, live_consumers.NATS_ACKS)
-    for suffix, key in {"": ours, "_synced": synced, "_default": default}.items():
-        headlines[f"consumed{suffix}"] = f"{figure(highest[key][0])}/s"
-    return Section("\n\n".join(tables), headlines)
+    return Section("\n\n".join(tables))
 
 
 def clients(scale: Scale) -> Section:
     with real_clients.systems(scale.root, scale.records(200_000)) as (ours, peer):
         backlogs = client_rates(scale, ours, peer)
         times = client_times(scale, ours)
-    return Section(f"{backlogs.text}\n\n{times}", backlogs.headlines)
+    return Section(f"{backlogs}\n\n{times}")
 
 
-def client_rates(scale: Scale, ours: real_clients.Release, peer: real_clients.Nats) -> Section:
+def client_rates(scale: Scale, ours: real_clients.Release, peer: real_clients.Nats) -> str:
     seconds = scale.seconds(1)
     loads = {}
     for case in real_clients.CASES:
@@ -166,14 +157,8 @@ def client_rates(scale: Scale, ours: real_clients.Release, peer: real_clients.Na
         rate = rates[label]
         beside = (other, figure(rates[other]), f"{rate / rates[other]:.2f}") if other else ("", "", "")
         rows.append((label, figure(rate), *beside))
-    headlines = {
-        "python_worker": rates[real_clients.RUN.label],
-        "nats_py": rates[real_clients.NATS_PY],
-        "javascript_worker": rates[real_clients.WORK.label],
-        "nats_js": rates[real_clients.NATS_JS],
-    }
     head = ("Client", "Jobs/s", "NATS's client", "Its jobs/s", "÷ NATS")
-    return Section(table(head, rows), {name: f"{figure(rate)}/s" for name, rate in headlines.items()})
+    return table(head, rows)
 
 
 def client_times(scale: Scale, ours: real_clients.Release) -> str:
@@ -484,12 +469,11 @@ def throughput(scale: Scale) -> Section:
             run_all(1, node, node)
         with cluster(scale.root) as nodes:
             run_all(3, *nodes.leader_and_follower())
-    rows, headlines = [], {}
+    rows = []
     for (name, size), rounds in found.items():
         (label, connections, _, _), (rate, p50, p99) = loads[name], medians(rounds)
         rows.append((label, size, connections, figure(rate), ms(p50), ms(p99)))
-        headlines[f"{name}_{size}"] = f"{figure(rate)} records/s"
-    return Section(table(("Workload", "Nodes", "Connections", "Records/s", "p50", "p99"), rows), headlines)
+    return Section(table(("Workload", "Nodes", "Connections", "Records/s", "p50", "p99"), rows))
 
 
 def latency(scale: Scale) -> Section:
@@ -585,15 +569,7 @@ def target_rate(scale: Scale) -> Section:
         rows.append((label, figure(reached), ms(p50), ms(p99)))
     rows.append(("The C program's highest rate, as reported", "93,807", "", ""))
     rows += [(label, *at_fixed_rate(TARGET_RATE, *found[label])) for label in batched]
-
-    durable = "Durable, at a fixed rate"
-    headline = fixed_rate_headline(rates[durable], *found[durable][:3])
-    return Section(table(("Writes", "Records/s", "p50", "p99"), rows), {"fixed_rate": headline})
-
-
-def fixed_rate_headline(rate: int, reached: float, p50: float, p99: float) -> str:
-    rate_cell, _, p99_cell = at_fixed_rate(rate, reached, p50, p99)
-    return f"{rate_cell}/s, p99 {p99_cell}" if p99_cell else "not sustained"
+    return Section(table(("Writes", "Records/s", "p50", "p99"), rows))
 
 
 def produce_modes(scale: Scale) -> Section:
@@ -671,7 +647,7 @@ def catch_up(scale: Scale) -> Section:
     with cluster(scale.root) as nodes:
         result = duration(catch_up_time(nodes, records))
     rows = [("ayder", f"{records:,}", result), ("The C program, as reported", "8 million", "40 to 50 s")]
-    return Section(table(("System", "Records", "Time until the cluster is healthy"), rows), {"catch_up": result})
+    return Section(table(("System", "Records", "Time until the cluster is healthy"), rows))
 
 
 def delivery(scale: Scale) -> Section:
@@ -723,7 +699,7 @@ def recovery(scale: Scale) -> Section:
         ("Peak memory of that node, with 64 connections", f"{figure(peak_mb)} MB"),
         ("CPU of the busiest member of an idle cluster", f"{figure(100 * idle, 2)} %"),
     ]
-    return Section(table(("Measurement", "Result"), rows), {"failover": failover})
+    return Section(table(("Measurement", "Result"), rows))
 
 
 def workloads(scale: Scale) -> Section:

@@ -11,9 +11,9 @@ import grimp
 import pytest
 
 from ayder.client import AyderError, Client
-from bench import page, produce, three_nodes, timed_node
+from bench import headlines, page, produce, three_nodes, timed_node
 from bench.node import REPOSITORY
-from bench.sections import SECTIONS, at_fixed_rate, at_sustained_rates, fixed_rate_headline
+from bench.sections import SECTIONS, at_fixed_rate, at_sustained_rates
 from bench.workers import meter
 
 
@@ -24,7 +24,7 @@ def regions(path):
 def test_each_section_has_one_region():
     found = [name for path in page.SECTION_PAGES for name in regions(REPOSITORY / path)]
     assert sorted(found) == sorted({*SECTIONS, "setup"})
-    assert regions(REPOSITORY / page.README) == ["headlines"]
+    assert regions(REPOSITORY / page.README) == ["c_program", "headlines"]
 
 
 def test_only_the_named_regions_are_replaced(tmp_path):
@@ -46,23 +46,20 @@ def test_a_rate_that_was_not_sustained_has_no_latency():
     assert at_fixed_rate(5000, 4000, 300, 700) == ("4,000 of 5,000; not sustained", "", "")
 
 
-def test_the_readme_begins_with_the_fixed_rate_only_if_it_was_sustained():
-    def first_row(reached):
-        return page.readme_table({"fixed_rate": fixed_rate_headline(30_000, reached, 18, 44)}).splitlines()[2]
-
-    assert "| **30,000/s, p99 44 ms** |" in first_row(29_900)
-    assert "| **not sustained** |" in first_row(20_000)
-
-
-def test_a_section_replaces_only_its_own_rows_of_the_readme():
-    previous = page.readme_table({"failover": "1 s", "batches_3": "2/s", "python_worker": "3/s", "nats_py": "4/s"})
-    expected = page.readme_table({"failover": "1 s", "batches_3": "2/s", "python_worker": "5/s", "nats_py": "6/s"})
-    assert page.readme_table({"python_worker": "5/s", "nats_py": "6/s"}, previous) == expected != previous
-
-
-def test_the_readme_has_the_rows_that_the_benchmarks_write():
+def test_the_readme_repeats_the_figures_of_the_page():
     readme = (REPOSITORY / page.README).read_text()
-    assert page.readme_table({}, readme) in readme
+    for table in headlines.tables((REPOSITORY / page.PAGE).read_text()).values():
+        assert table in readme
+        assert headlines.NOT_MEASURED not in table
+
+
+def test_the_readme_says_which_figures_are_missing_or_were_not_sustained(tmp_path):
+    (path := tmp_path / "page.md").write_text((REPOSITORY / page.PAGE).read_text())
+    fixed = page.table(("Writes", "Records/s", "p50", "p99"), [("Durable, at a fixed rate", *at_fixed_rate(5000, 4000, 3, 7))])
+    page.fill(path, dict.fromkeys(SECTIONS, "Not measured.") | {"target_rate": fixed})
+    tables = headlines.tables(path.read_text())
+    assert "| The same with 20 live consumers | not measured | not measured | not measured |" in tables["headlines"]
+    assert "| 4,000 of 5,000; not sustained |" in tables["c_program"]
 
 
 @pytest.mark.parametrize(("backlog", "rate"), [(10_000, 64), (40, 32)], ids=["until its time ends", "until the backlog ends"])
