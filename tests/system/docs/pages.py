@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pathlib
 import re
-from collections.abc import Iterator
+from collections.abc import Container, Iterator
 
 import attrs
 
@@ -45,11 +45,11 @@ class Example:
     shown: str = ""
 
 
-def examples(text: str) -> Iterator[Example]:
-    """Yield every ``sh`` and ``python`` block in order."""
+def examples(text: str, languages: Container[str] = ("sh", "python")) -> Iterator[Example]:
+    """Yield every block in one of the languages, in order."""
     blocks = [(text.count("\n", 0, found.start()) + 1, found[1], found[2]) for found in _BLOCK.finditer(text)]
     for (line, language, code), (_, shown_as, shown) in zip(blocks, [*blocks[1:], (0, "", "")], strict=False):
-        if language in ("sh", "python"):
+        if language in languages:
             if shown_as in ("json", "text"):
                 yield Example(line, language, code, shown_as, shown)
             else:

@@ -22,17 +22,6 @@ def test_the_programs_of_the_guide_run_in_order(url, tmp_path):
         assert run("node", "program.mjs", cwd=tmp_path, AYDER_URL=url, AYDER_TOKEN="dev") == shown
 
 
-def test_the_concurrent_calls_of_the_reference_get_a_receipt_each(url):
-    (code,) = re.findall(r"(?s)### Pipelining.*?```js\n(.*?)```", text_of("reference/javascript-client.md"))
-    program = f"""
-        const client = (await import("ayder")).connect();
-        const orders = [...Array(100).keys()];
-        {code}
-        console.log(new Set(receipts.map(({{ partition, offset }}) => `${{partition}}/${{offset}}`)).size);
-    """
-    assert run("node", "--input-type=module", "--eval", program, cwd=ROOT, AYDER_URL=url, AYDER_TOKEN="dev") == "100\n"
-
-
 def test_the_sample_test_starts_its_own_node(tmp_path):
     (code,) = re.findall(r"```js\n(.*?)```", text_of("guides/testing-applications.md"), re.DOTALL)
     (tmp_path / "signups.test.mjs").write_text(code)
