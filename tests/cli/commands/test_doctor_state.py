@@ -21,7 +21,7 @@ StateMachine._extend_hash = lambda self, entry, effects, decisions: extend(self,
         ({"96": "x", "128": "y", "140": "other"}, "ok", "a, b agree"),
         ({"96": "x", "128": "other", "140": "other"}, "problem", "a and b at index 128"),
         ({"96": "x", "128": "y", "130": "other"}, "problem", "a and b at index 130"),
-        ({"64": "other"}, "ok", "b was not compared"),
+        ({"64": "other"}, "warning", "b was not compared"),
     ],
 )
 def test_only_hashes_of_the_same_index_are_compared(hashes, state, text):
@@ -30,6 +30,18 @@ def test_only_hashes_of_the_same_index_are_compared(hashes, state, text):
     (finding,) = [finding for finding in findings({"reports": reports}) if finding.subject == "state"]
     assert finding.state == state
     assert text in finding.text
+
+
+def test_a_member_that_times_out_is_a_warning_although_the_others_agree():
+    reports = [{"node_id": name, "error": None, "resources": [], "state_hashes": {"96": "x"}} for name in "ab"]
+    reports.append({"node_id": "c", "error": "the request timed out", "resources": [], "state_hashes": {}})
+
+    found = [finding[::2] for finding in findings({"reports": reports}) if finding.subject == "state"]
+
+    assert found == [
+        ("ok", "the state hashes of a, b agree"),
+        ("warning", "the state of c was not compared: the request timed out"),
+    ]
 
 
 @pytest.mark.slow
@@ -53,6 +65,6 @@ def test_a_member_that_diverges_is_reported(tmp_path, tmp_path_factory, cli):
         wait_for(lambda: "n3 and n2" in state_findings("n3"))
 
         cluster.kill("n3")
-        assert "n3 was not compared" in state_findings("n1")
+        assert "warning: the state of n3 was not compared" in state_findings("n1")
         top = cli("top", "-n", "1", "-i", "100ms", "--tokens", "-s", cluster.advertised_url("n1"))
         assert "not counted on n3" in top.err
