@@ -36,7 +36,8 @@ window.fetch = async (url, options = {}) => {
   const site = writeSite();
   if (!site) return network.failsReads && !MONITOR.test(url.pathname) ? refusal() : realFetch(url, options);
 
-  const { method, body = null, headers } = options;
+  const { method, headers } = options;
+  const body = options.body instanceof Uint8Array ? new TextDecoder().decode(options.body) : (options.body ?? null);
   const write = { site, method, path: url.pathname, query: Object.fromEntries(url.searchParams), body, hasEnded: false };
   network.writes.push(Object.assign(write, { key: headers["Idempotency-Key"] ?? null }));
   const fate = network.nextWrite;

@@ -101,9 +101,9 @@ def test_live_shows_a_burst_or_counts_what_it_skips(user, browser, node):
     user.see("Live: 122 records shown.")
     user.open("topics/@?live=1&contains=!", "Live: 4 records")
     burst(120)
-    user.see("Live: 7 records shown.")
+    user.see("Live: 7 records found in 242 scanned.")
     burst(2400)
-    user.see("Live: 57 records shown. 400 records skipped")
+    user.see("Live: 57 records found in 2,242 scanned. 400 records skipped")
 
 
 def test_a_search_counts_all_scanned_records_and_a_time_is_the_one_shown(user, browser, node):

@@ -11,6 +11,8 @@ from tests.system.console.helpers import go, sign_in
 
 _numbers = itertools.count(1)
 _IS_IDLE = "(network.endDoubleClicks(), !document.querySelector('button.held, dialog'))"
+_LOADING_TABLE = ".table-frame:not(:has(td)):has(> .quiet[hidden])"
+"""Its rows will move whatever is below it, perhaps out of the window."""
 
 
 def named(value, name):
@@ -88,6 +90,7 @@ class User:
         if control.sheet:
             self.browser.click("summary", control.sheet)
         self.browser.until(f"!!{self._button(control)}")
+        self.browser.until(f"![...document.querySelectorAll('{_LOADING_TABLE}')].some((table) => table.checkVisibility())")
         self.browser.evaluate("network.writes = []")
         return control
 
