@@ -6,6 +6,8 @@ from urllib.parse import urlencode
 import pytest
 
 from ayder.broker.partitioning.key_hash import partition_for_key
+from tests.http.handlers.queues.queue_requests import QUEUE, put, receipts, receive, send
+from tests.support.clocks import Clocks
 from tests.support.in_process import running
 from tests.support.waiting import until
 
@@ -93,6 +95,45 @@ async def test_a_dead_letter_waits_in_its_queue_until_it_fits(client):
     await client.post("/broker/retention", {"topic": "dead", "max_bytes": 100})
     await client.post("/broker/queue/t/g/dead-letter", give_up)
     assert [record["value"] for record in (await client.get("/broker/topics/dead/records"))["messages"]] == ["earlier", "x" * 21]
+
+
+async def dead_letters(client):
+    letters = (await client.get("/broker/topics/dead/records"))["messages"]
+    return {
+        letter["value"]: (letter["headers"]["ayder-dead-reason"], letter["headers"]["ayder-dead-attempts"]) for letter in letters
+    }
+
+
+@pytest.mark.parametrize("order", ["none", "partition"])
+@pytest.mark.parametrize("ending", ["nack", "dead-letter", "expire"])
+async def test_a_job_whose_dead_letter_does_not_fit_waits_alone_and_keeps_its_reason(monkeypatch, ending, order):
+    clocks = Clocks().use(monkeypatch)
+    jobs = ["a", "x" * 21, "y" * 21, "b"]
+    async with running() as client:
+        await client.post("/broker/topics", {"name": "dead", "partitions": 1, "retention": {"max_bytes": 20}})
+        await client.post("/broker/topics", {"name": "t", "partitions": 1})
+        await put(client, max_attempts=1, dead_letter="dead", order=order)
+        await send(client, *({"value": value} for value in jobs))
+        reason = "the lease ended without an answer" if ending == "expire" else "too long"
+
+        async def fail_due_jobs():
+            for _ in range(len(jobs) + 1):
+                if (held := await receive(client, "limit=10&worker=w")) and ending != "expire":
+                    await client.call("POST", f"{QUEUE}/{ending}", receipts(held, reason=reason))
+                clocks.pass_ms(60_000)
+            assert await receive(client, "worker=w") == []
+
+        await fail_due_jobs()
+        assert list(await dead_letters(client)) == (["a"] if order == "partition" else ["a", "b"])
+        job = await client.get(f"{QUEUE}/jobs/0/1")
+        assert (job["state"], job["attempt"]) == ("retrying", 1)
+        [problem] = (await client.get(QUEUE))["problems"]
+        assert (problem["kind"], "max_bytes" in problem["message"]) == ("stuck", True)
+
+        await client.post("/broker/retention", {"topic": "dead", "max_bytes": 100})
+        await fail_due_jobs()
+        assert await dead_letters(client) == dict.fromkeys(jobs, (reason, "1"))
+        assert "problems" not in await client.get(QUEUE)
 
 
 async def test_a_query_fails_at_a_row_that_does_not_fit_and_resumes_there(client):

@@ -65,8 +65,12 @@ def last_reason(records: InFlightRecords, record: LeasedRecord, now_ms: int) -> 
         return None
     if state.lease:  # it has expired without a response from the worker
         return EXPIRED_REASON
+    return stored_reason(records, record, state.attempts)
+
+
+def stored_reason(records: InFlightRecords, record: LeasedRecord, attempt: int) -> str | None:
     failure = records.failures.get(record.offset)
-    if failure is None or failure.attempt != state.attempts:
+    if failure is None or failure.attempt != attempt:
         return None
     return decrypted(failure, record)
 

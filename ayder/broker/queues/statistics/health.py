@@ -6,6 +6,7 @@ metrics does not depend on the number of queues. Only the first and last row gro
 
 from __future__ import annotations
 
+import math
 from collections.abc import Iterator
 from typing import Final, NamedTuple
 
@@ -72,6 +73,22 @@ def _stuck(queue: Queue) -> Iterator[Problem]:
                 "retried indefinitely; fix the worker, or set a dead-letter topic",
             )
             return
+
+
+def _not_moved(queue: Queue, catalogue: TopicCatalogue) -> Iterator[Problem]:
+    dead = catalogue.by_name.get(queue.settings.dead_letter)
+    if dead is None or (max_bytes := catalogue.smallest_max_bytes(dead)) == math.inf:
+        return
+    for uid, records in queue.in_flight.items():
+        for rows in records.row_groups[:1]:
+            for offset, attempts, lease in zip(rows.offsets, rows.attempts, rows.leases, strict=True):
+                if attempts >= queue.settings.max_attempts and not lease:
+                    yield Problem(
+                        STUCK,
+                        f"the record at offset {offset} of partition {partition_of(uid)} has no attempts left, and {dead.name!r} "
+                        f"takes no dead letter over {max_bytes} bytes; raise that topic's max_bytes, or cancel the job",
+                    )
+                    return
 
 
 def _misconfigured(
@@ -152,8 +169,7 @@ class QueueMonitor:
         has_records = any(records.size for records in queue.in_flight.values())  # most queues have none
         if has_records:
             problems += _full(queue, self._settings.max_in_flight)
-            if not can_dead_letter(queue, catalogue, self._settings):
-                problems += _stuck(queue)
+            problems += _not_moved(queue, catalogue) if can_dead_letter(queue, catalogue, self._settings) else _stuck(queue)
         if has_records or queue.settings.dead_letter:
             problems += _misconfigured(queue, topic, catalogue, self._settings, self._driver.clock_ms())
         if stats is not None and queue.queue_id in self._state.queues.by_id:
