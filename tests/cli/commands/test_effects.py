@@ -35,6 +35,13 @@ def test_topic_set_says_how_many_records_it_deletes(cli, client):
     assert "this deletes 5 of 7 records" in cli(*command).err
 
 
+def test_an_upper_bound_of_zero_is_exact(cli, client):
+    fill(client, "filtered", *"abc")
+    client.queue("filtered", "g").configure()
+    cli("queue", "filter", "filtered", "g", "--key-prefix", "k")
+    assert "this skips up to 3 records, and repeats 0 records" in cli("group", "seek", "g", "filtered", "latest").err
+
+
 def test_group_seek_says_how_many_records_it_skips_and_repeats(cli, client):
     fill(client, "sought", *"abc")
     assert "this skips 2 records, and repeats 0 records" in cli("group", "seek", "g", "sought", "2", "-p", "0").err

@@ -98,8 +98,10 @@ def _seek(options: Options) -> None:
 
 
 def _effect_text(effect: dict[str, Any]) -> str:
-    bound = "up to " if effect["is_upper_bound"] else ""
-    return f"this skips {bound}{records_text(effect['skipped'])}, and repeats {bound}{records_text(effect['repeated'])}"
+    def counted(count: int) -> str:
+        return f"up to {records_text(count)}" if count and effect["is_upper_bound"] else records_text(count)
+
+    return f"this skips {counted(effect['skipped'])}, and repeats {counted(effect['repeated'])}"
 
 
 def _remove(options: Options) -> int:
