@@ -28,6 +28,7 @@ class Case(NamedTuple):
     program: Program
     tasks: int
     knows_only_a_follower: bool = False
+    jobs_per_s: int = 0
 
 
 _SEND = Program("caller.py", "send")
@@ -45,14 +46,16 @@ CASES = (
     Case("JavaScript's `publish`", _PUBLISH, 1),
     Case("JavaScript's `publish` with a key and a header", Program("caller.mjs", "headers"), 64),
 )
-LIVE = Case("Median delivery of a live job", Program("caller.py", "live"), 1)
+_LIVE = Program("caller.py", "live")
+LIVE = tuple(Case(f"Median delivery of a live job, at {rate}/s", _LIVE, 1, jobs_per_s=rate) for rate in (20, 100))
+"""A default worker has one slot, and needs two commits for a job. Only below that rate is it waiting when a job is sent."""
 
 Load = Callable[[Case, float], list[float]]
 """Runs a case for some seconds. It returns the figure, and the CPU microseconds of the client and ayder's leader for a call."""
 
 
 def _run(case: Case, url: str, name: str, seconds: float, environment: dict[str, str] | None = None) -> list[float]:
-    command = [*case.program.start(), case.program.mode, url, name, str(case.tasks), str(seconds)]
+    command = [*case.program.start(), case.program.mode, url, name, str(case.jobs_per_s or case.tasks), str(seconds)]
     output = subprocess.check_output(command, cwd=REPOSITORY, env=environment, text=True, timeout=_TURN_TIMEOUT_S)
     return list(map(float, output.split()))
 

@@ -318,10 +318,10 @@ def concurrent_calls(directory: Path) -> Iterator[Loads]:
         release = Release(running_source(), nodes)
 
         def measure(case: calls.Case) -> Figures:
-            unit, seconds = ("ms", 2) if case is calls.LIVE else ("calls/s", 0.7)
+            unit, seconds = ("ms", 2) if case.jobs_per_s else ("calls/s", 0.7)
             return dict(zip((unit, "µs, client", "µs, leader"), calls.on_ayder(release, case, seconds), strict=True))
 
-        yield {f"{case.label} ({case.tasks})": partial(measure, case) for case in (*calls.CASES, calls.LIVE)}
+        yield {f"{case.label} ({case.tasks})": partial(measure, case) for case in (*calls.CASES, *calls.LIVE)}
 
 
 @contextmanager

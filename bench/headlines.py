@@ -57,7 +57,10 @@ def tables(page_text: str) -> dict[str, str]:
         ("A Python worker's backlog", *figures.worker("Python's `run`, one at a time")),
         ("The same with an async worker", *figures.worker("`run` of `AsyncClient`, eight at once")),
         ("A JavaScript worker's backlog", *figures.worker("JavaScript's `work`, one at a time")),
-        ("Median time until a waiting worker has a job (lower is better)", *figures.call("Median delivery of a live job", 1)),
+        (
+            "Median time until a waiting worker has a job (lower is better)",
+            *figures.call("Median delivery of a live job, at 100/s", 1),
+        ),
         ("Pause in writes when the leader's process is killed", failover, "", ""),
     ]
     fixed = figures.row("target_rate", "Durable, at a fixed rate")

@@ -177,11 +177,11 @@ def concurrent_calls(scale: Scale) -> Section:
     others = (three_nodes.NATS_DEFAULT, three_nodes.NATS_SYNCED)
     rows = []
     with calls.systems(scale.root) as loads:
-        for case in (*calls.CASES, calls.LIVE):
-            seconds = scale.seconds(2 if case is calls.LIVE else 0.7)
+        for case in (*calls.CASES, *calls.LIVE):
+            seconds = scale.seconds(2 if case.jobs_per_s else 0.7)
             found = in_turns(scale.rounds(5), {system: partial(load, case, seconds) for system, load in loads.items()})
             ours, client_us, leader_us = found[three_nodes.AYDER]
-            shown = ms(ours) if case is calls.LIVE else f"{figure(ours)}/s"
+            shown = ms(ours) if case.jobs_per_s else f"{figure(ours)}/s"
             ratios = [f"{ours / found[system][0]:.2f}" for system in others]
             rows.append((case.label, case.tasks, shown, *ratios, us(client_us), us(leader_us)))
     return Section(table(("Call", "At once", "ayder", *(f"÷ {system}" for system in others), "Client's CPU", "Leader's"), rows))

@@ -2,10 +2,12 @@
 
 ``python -m bench.workers.caller MODE URL NAME TASKS SECONDS`` prints its figure, its CPU microseconds for a call, and the
 number of calls including the warm-up. The figure is calls a second, or in the mode ``live`` the median delivery in milliseconds.
+In that mode, TASKS is the number of jobs a second.
 """
 
 import asyncio
 import itertools
+import math
 import os
 import sys
 import time
@@ -15,7 +17,6 @@ VALUE = b"x" * 100
 HEADERS = {"type": "created"}
 KEYS = 64
 WARM_UP_SHARE = 0.5
-LIVE_RATE = 100
 
 
 async def ayder_calls(_mode: str, url: str, name: str, arrived):
@@ -71,13 +72,13 @@ async def in_loops(call, tasks: int, seconds: float) -> int:
     return next(numbers)
 
 
-async def at_live_rate(send, _tasks: int, seconds: float) -> int:
-    """Send the current time ``LIVE_RATE`` times a second, whether or not earlier calls have finished."""
+async def at_live_rate(send, rate: int, seconds: float) -> int:
+    """Send the current time ``rate`` times a second, whether or not earlier calls have finished."""
     began = time.monotonic()
-    count = round(LIVE_RATE * seconds)
+    count = math.ceil(rate * seconds)
     async with asyncio.TaskGroup() as sends:
         for number in range(count):
-            await asyncio.sleep(began + number / LIVE_RATE - time.monotonic())
+            await asyncio.sleep(began + number / rate - time.monotonic())
             sends.create_task(send((b"%f" % time.monotonic()).ljust(len(VALUE))))
     return count
 
@@ -91,7 +92,7 @@ async def main() -> None:
     if mode == "live":
         worker = asyncio.ensure_future(calls["work"]())
         while not delays_s and not (worker.done() and worker.result()):
-            await load(calls[mode], 1, 0.1)
+            await load(calls[mode], int(tasks), 0.1)
     if mode == "get":
         await asyncio.gather(*(calls["put"](f"k{number}") for number in range(KEYS)))
 
