@@ -12,6 +12,8 @@ from ayder.broker.queues.dispatch_state.fairness import Kind
 from ayder.broker.state.in_flight import InFlightRecords
 
 _NEVER: Final = sys.maxsize
+MAX_FAILED_BATCHES: Final = 4
+"""Enough to take the highest ``limit`` down to 1 (``selection/isolation.py``)."""
 
 
 class ExclusivePartition:
@@ -35,6 +37,9 @@ class ExclusivePartition:
         self.delayed_until_ms = 0
         self.lookahead = 0
         """Number of extra records to read next time, so that skipping many undeliverable records takes few log operations."""
+        self._suspect_batches: list[range] = []
+        """The unfinished batches that had a job which failed, or that repeat part of such a batch."""
+        self._last_lease = 0
         self._leased_to = 0
         """Every unfinished record before this offset has a lease that lasts until at least ``_leased_until_ms``."""
         self._leased_until_ms = _NEVER
@@ -42,14 +47,30 @@ class ExclusivePartition:
         self._on_finished = on_finished
         records.watcher = self
 
-    def waits(self, first: int, _count: int, until_ms: int, /, *, were_delivered: bool | None) -> None:
+    def waits(self, first: int, count: int, until_ms: int, /, *, were_delivered: bool | None) -> None:
         """Note that the records from offset ``first`` on have a new lease or delay, which ends at ``until_ms``."""
+        state = self.records.state_of(first)
+        if state is not None and state.lease > self._last_lease:  # a new lease, and not the extension of one
+            self._last_lease = state.lease
+            self._note_batch(range(first, first + count), state.attempts)
         if first < self._leased_to:
             if self.records.lease_of(first):
                 self._leased_until_ms = min(self._leased_until_ms, until_ms)
             else:
                 self._leased_to = first
         self._on_available()
+
+    def _note_batch(self, batch: range, attempt: int) -> None:
+        """Note a lease. It may be the leader's own, which dead-letters the job that has failed."""
+        self._suspect_batches = [earlier for earlier in self._suspect_batches if earlier.stop > self.records.floor]
+        if attempt > 1 and not self.failed_batches(batch.start):
+            self._suspect_batches.append(range(batch.start, self.records.frontier))  # the first attempt's batch, or more
+        if 0 < self.failed_batches(batch.start) < MAX_FAILED_BATCHES:
+            self._suspect_batches.append(batch)
+
+    def failed_batches(self, offset: int) -> int:
+        """Return how many batches with a record that is due again have failed, as far as this leader has seen."""
+        return sum(offset in batch for batch in self._suspect_batches)
 
     def finished(self, _offsets: array[int], _keys: array[int] | None) -> None:
         if not self.records.leased:  # the partition can now be reassigned, or its next record dead-lettered

@@ -78,6 +78,10 @@ class CrossPartitionOrder:
         """Whether a key's unfinished records may be in several partitions."""
         return bool(self._queue.growths)
 
+    def is_old(self, number: int, offset: int) -> bool:
+        """Return whether newer records may wait for this one to be read."""
+        return any(offset < _end(ends, number) for ends in self._queue.growths)
+
     def read_limit(self, number: int, next_offset: int) -> int:
         """Return the offset up to which a partition that ends at ``next_offset`` may be read now."""
         for ends in self._queue.growths:
@@ -205,10 +209,13 @@ class SharedPartition:
 
     # -- Watcher --------------------------------------------------------------------------------------------------
     def waits(self, first: int, count: int, until_ms: int, /, *, were_delivered: bool | None) -> None:
-        if self._reserved:
-            self._unreserve(range(first, first + count))
+        offsets = range(first, first + count)
         if not until_ms and were_delivered is False and not self.records.keyed:
+            if not self._reserved.isdisjoint(offsets):
+                self._requeue_ready(Kind.REDELIVERY)  # their lease had expired
             self._requeue_ready(Kind.NEW)  # released spare jobs must come before newer jobs, even those that are ready
+        if self._reserved:
+            self._unreserve(offsets)
         is_released = not until_ms and were_delivered is None
         turn_ms = self._searched_at_ms if is_released else until_ms  # released records go behind those that were already due
         for kind in _KINDS[were_delivered]:

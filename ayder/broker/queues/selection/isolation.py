@@ -10,21 +10,22 @@ size of the batches in which those jobs are redelivered:
   each job of such a batch alone would make a worker with large batches hundreds of times slower.
 
 In a queue that is ordered by partition, every failed attempt counts as an expired lease. The two cannot be told apart there,
-because a lease is cleared when its partition moves to another worker.
+because a lease is cleared when its partition moves to another worker. Only a partition's first job keeps such an attempt,
+although any job of its batch may be the culprit. The leader therefore also divides by ten for each batch that has failed with
+a job in it (``ExclusivePartition.failed_batches``).
 """
 
 from __future__ import annotations
 
 from typing import Final, NamedTuple
 
+from ayder.broker.queues.dispatch_state.exclusive_partition import MAX_FAILED_BATCHES
 from ayder.broker.queues.leasing.leased_batch import LeasedBatch, ReceiveOptions
 from ayder.broker.state.in_flight import InFlightRecords
 from ayder.broker.state.queues import BY_PARTITION
 from ayder.model.commands import QueueSettings
 
 _DIVISOR: Final = 10
-_MAX_DIVISIONS: Final = 4
-"""Enough to take the highest ``limit`` down to 1."""
 
 
 class Fit(NamedTuple):
@@ -40,12 +41,17 @@ def first_attempt_limit(options: ReceiveOptions, settings: QueueSettings) -> int
     return 1 if options.isolates and settings.max_attempts == 1 and not wants_batches else options.limit
 
 
-def fit(batch: LeasedBatch, records: InFlightRecords, due: range, options: ReceiveOptions, settings: QueueSettings) -> Fit:
-    """Return how many of the ``due`` offsets, from the first on, may join ``batch``. An empty batch takes at least one."""
-    batch_limit = batch.limit
-    if not options.isolates:
-        return Fit(len(due), batch_limit)
+def fit(
+    batch: LeasedBatch, records: InFlightRecords, due: range, failures: int, options: ReceiveOptions, settings: QueueSettings
+) -> Fit:
+    """Return how many of the ``due`` offsets, from the first on, may join ``batch``. An empty batch takes at least one.
 
+    ``failures`` is the number of ``failed_batches`` of the first.
+    """
+    if not options.isolates:
+        return Fit(len(due), batch.limit)
+
+    batch_limit = min(batch.limit, _divided(options.limit, failures)) if failures else batch.limit
     length = 0
     for number, begin, end in records.pieces(due.start, len(due)):
         rows = records.row_groups[number]
@@ -64,7 +70,9 @@ def _largest_batch(attempts: int, lease: int, options: ReceiveOptions, settings:
         return 1
     if not lease and settings.order != BY_PARTITION:
         return options.limit
-    if options.prefetch:
-        return 1
-    divisor: int = _DIVISOR ** min(attempts, _MAX_DIVISIONS)
-    return max(1, options.limit // divisor)
+    return 1 if options.prefetch else _divided(options.limit, attempts)
+
+
+def _divided(limit: int, failures: int) -> int:
+    divisor: int = _DIVISOR ** min(failures, MAX_FAILED_BATCHES)
+    return max(1, limit // divisor)

@@ -87,6 +87,21 @@ async def test_a_delayed_job_gets_its_turn_behind_thousands_of_due_retries(clock
         assert "".join(values(await deliveries(client, 8, "limit=1"))) == "RRRRNRRR"
 
 
+@pytest.mark.parametrize("limit", [3, 100])
+@pytest.mark.parametrize(("old", "new"), [(0, 1), (1, 0), (0, 2), (1, 2)])
+async def test_a_new_job_keeps_its_turn_while_those_from_before_a_growth_are_read(old, new, limit):
+    async with running() as client:
+        await client.post("/broker/topics", {"name": "t", "partitions": 2})
+        await put(client, order="key", backoff_ms=[])
+        await send(client, {"value": "running", "key": "k", "partition": old}, *[{"value": "R", "partition": old}] * 12)
+        _, *failed = await receive(client, "limit=100")
+        await client.post(f"{QUEUE}/nack", receipts(failed))
+        await send(client, {"value": "waits for its key", "key": "k", "partition": old})
+        await client.call("PUT", "/broker/topics/t", {"partitions": 3}, ok=200)
+        await send(client, {"value": "N", "partition": new})
+        assert "".join(values(await deliveries(client, 6, f"limit={limit}"))) == "RRRRNR"
+
+
 async def test_partition_order_takes_precedence(clocks):
     async with running() as client:
         await prepare(client, clocks, order="partition")
@@ -154,3 +169,14 @@ async def test_unreadable_records_do_not_hold_up_the_other_kind(clocks, monkeypa
         for _ in range(6):
             delivered += (await client.call("POST", f"{QUEUE}/receive")).json().get("messages", [])
         assert values(delivered) == [other_kind] * 12
+
+
+async def test_a_spare_job_is_new_again_although_its_lease_had_expired(clocks):
+    async with running() as client:
+        await client.post("/broker/topics", {"name": "t", "partitions": 1})
+        await send(client, {"value": "R"}, {"value": "spare"}, {"value": "N"})
+        _, spare = await receive(client, "limit=1&spare=1&lease_ms=500")
+        clocks.pass_ms(900)
+        assert values(await receive(client, "limit=1")) == ["R"]
+        await client.post(f"{QUEUE}/release?spare=1", receipts([spare]))
+        assert values(await receive(client, "limit=1&spare=1")) == ["spare", "N"]

@@ -55,6 +55,30 @@ async def test_a_job_that_kills_its_worker_takes_no_other_job_with_it(clocks, se
         assert handled == set(map(str, range(80))) - killers
 
 
+@pytest.mark.sampled
+@pytest.mark.parametrize("seed", range(20))
+async def test_a_job_kills_its_worker_only_a_few_times_wherever_it_is_in_its_partition(clocks, seed):
+    random = Random(seed)
+    max_attempts = random.choice([1, 2, 3, 5])
+    limit = random.choice([9, 40, 150, 10_000])
+    keeps_name = random.random() < 0.5
+    killer = str(random.randrange(20, 40))
+    kills = 0
+
+    async with running() as client:
+        await fill(client, 40, random.choice([1, 2]), order="partition", max_attempts=max_attempts, dead_letter="dead")
+        while await has_jobs(client):
+            jobs = await receive(client, f"worker=w{0 if keeps_name else kills}&limit={limit}")
+            if jobs and killer not in values(jobs):
+                await client.post(f"{QUEUE}/ack", receipts(jobs))
+            else:
+                kills += bool(jobs)
+                clocks.pass_ms(LEASE_MS)
+        assert kills <= max_attempts + 4
+        if max_attempts > 1:
+            assert values((await client.get("/broker/topics/dead/records"))["messages"]) == [killer]
+
+
 async def test_a_job_that_kills_its_worker_blocks_no_other_in_a_queue_without_dead_letters(clocks):
     async with running() as client:
         await fill(client, 300)
