@@ -38,6 +38,7 @@ _WELL_KNOWN_TYPES: Final[dict[str, _Type]] = {f"{WELL_KNOWN}Timestamp": ["timest
 class ValueType(NamedTuple):
     text: str
     has_bytes: bool
+    is_avro: bool
 
 
 def value_type(content: SchemaContent, earlier: Sequence[SchemaContent], *, is_avro_json: bool) -> ValueType:
@@ -45,7 +46,7 @@ def value_type(content: SchemaContent, earlier: Sequence[SchemaContent], *, is_a
     types = _AvroTypes(content) if content.type == "avro" else _ProtobufTypes(content, earlier)
     spelling = "protobuf" if content.type == "proto" else "avro-json" if is_avro_json else "plain-json"
     text = msgspec.json.encode({"spelling": spelling, "root": types.root, "named": types.named}).decode()
-    return ValueType(text, types.has_bytes)
+    return ValueType(text, types.has_bytes, content.type == "avro")
 
 
 class _AvroTypes:

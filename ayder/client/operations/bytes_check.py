@@ -56,5 +56,6 @@ def _takes_base64(session: Session, topic: str, timeout: float | None, *, conver
         return False
     if info.get("schema") is None:
         return False
-    is_avro_json = info["schema"]["encoding"] == "avro-json"
+    encoding = info["schema"]["encoding"]
+    is_avro_json = encoding == "avro-json" or (encoding == "json" and info.get("is_avro", False))
     return info.get("has_bytes", True) and (converts or not is_avro_json)  # a node of 0.15.0 does not say

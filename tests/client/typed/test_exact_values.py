@@ -15,6 +15,7 @@ import pytest
 from ayder.client import Client, Message, Record
 from ayder.client.typed.text_bytes import has_text_bytes
 from tests.support.server import Server
+from tests.support.undecided_json import command_with_undecided_topics
 
 LONG = "123456789012345678.91"
 VALUES = {"total": Decimal(LONG), "paid": datetime(2026, 3, 1, 10, 0, 0, 5, tzinfo=UTC), "blob": b"\xfb\xff"}
@@ -159,6 +160,20 @@ def test_bytes_stay_text_in_other_topics_which_are_looked_up_once(client, settin
         patch.delattr("ayder.client.operations.bytes_check._takes_base64")
         topic.send(Text(blob=b"abcd"))
     assert [(record.text, record.json(Text).blob) for record in topic.read()] == [('{"blob":"abcd"}', b"abcd")] * 2
+
+
+@pytest.mark.slow
+def test_bytes_stay_text_in_an_avro_topic_of_the_old_encoding(tmp_path):
+    """Base64 would be stored as it is there, so a refusal that asked for it would change the value."""
+    schema = {"type": "record", "name": "R", "fields": [{"name": "blob", "type": "bytes"}]}
+    with Server(tmp_path) as server, Client(server.start(command=command_with_undecided_topics("old")), token="dev") as client:
+        client.api("PUT", "/schemas/s", {"type": "avro", "schema": schema})
+        topic = client.topic("old")
+        topic.create(1, schema={"name": "s"})
+        topic.send(Text(blob=b"abcd"))
+
+        assert client.api("GET", "/broker/topics/old/export").json() == {"blob": "YWJjZA=="}
+        assert [record.json(Text).blob for record in topic.read()] == [b"abcd"]
 
 
 @pytest.mark.slow

@@ -33,7 +33,7 @@ CHANGED = {
     "/broker/erase": "id",  # the first erasure is preceded by the entry that begins owners
 }
 """Like ``VARYING``, for values that this release changes."""
-ADDED = {"GET /ha/nodes": "healthy", "GET /broker/topics/": "has_bytes"}
+ADDED = {"GET /ha/nodes": "healthy", "GET /broker/topics/": "has_bytes is_avro"}
 """The same for fields that the newest release does not have."""
 ADDED_HEADERS = {b"ayder-instance"}
 REMOVED = {"assignment=": "assigned"}
