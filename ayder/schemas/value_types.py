@@ -41,16 +41,23 @@ class ValueType(NamedTuple):
     is_avro: bool
 
 
-def value_type(content: SchemaContent, earlier: Sequence[SchemaContent], *, is_avro_json: bool) -> ValueType:
-    """Describe a version. ``earlier`` has those before it, whose Protobuf names stored values may still have."""
-    types = _AvroTypes(content) if content.type == "avro" else _ProtobufTypes(content, earlier)
+def value_type(
+    content: SchemaContent, earlier: Sequence[SchemaContent], *, is_avro_json: bool, is_undecided: bool = False
+) -> ValueType:
+    """Describe a version. ``earlier`` has those before it, whose Protobuf names stored values may still have.
+
+    In a topic that ``is_undecided`` between the kinds of Avro's JSON, only the program that wrote bytes knows their spelling.
+    They are described as strings, so that its class gets what it sent.
+    """
+    types = _AvroTypes(content, is_undecided) if content.type == "avro" else _ProtobufTypes(content, earlier)
     spelling = "protobuf" if content.type == "proto" else "avro-json" if is_avro_json else "plain-json"
     text = msgspec.json.encode({"spelling": spelling, "root": types.root, "named": types.named}).decode()
     return ValueType(text, types.has_bytes, content.type == "avro")
 
 
 class _AvroTypes:
-    def __init__(self, content: SchemaContent) -> None:
+    def __init__(self, content: SchemaContent, is_undecided: bool) -> None:
+        self._is_undecided = is_undecided
         schema = checked_schema(content.text)
         self._definitions = definitions(schema)
         self.has_bytes = False
@@ -85,6 +92,8 @@ class _AvroTypes:
             return [logical.kind, *([logical.precision, logical.scale] if logical.kind == "decimal" else digits)]
         if kind in ("bytes", "fixed"):
             self.has_bytes = True
+            if self._is_undecided:
+                return ["string"]
             return ["bytes", schema["size"]] if kind == "fixed" else ["bytes"]
         return ["integer" if kind in ("int", "long") else kind]
 

@@ -93,6 +93,11 @@ class Text(pydantic.BaseModel):
     blob: bytes
 
 
+@dataclasses.dataclass
+class Blob:
+    blob: bytes
+
+
 class Encoded(pydantic.BaseModel, ser_json_bytes="base64"):
     blob: bytes
 
@@ -163,8 +168,8 @@ def test_bytes_stay_text_in_other_topics_which_are_looked_up_once(client, settin
 
 
 @pytest.mark.slow
-def test_bytes_stay_text_in_an_avro_topic_of_the_old_encoding(tmp_path):
-    """Base64 would be stored as it is there, so a refusal that asked for it would change the value."""
+def test_a_class_gets_its_bytes_back_from_an_avro_topic_of_the_old_encoding(tmp_path):
+    """Such a topic stores a string's characters as the bytes, so pydantic's text is right there."""
     schema = {"type": "record", "name": "R", "fields": [{"name": "blob", "type": "bytes"}]}
     with Server(tmp_path) as server, Client(server.start(command=command_with_undecided_topics("old")), token="dev") as client:
         client.api("PUT", "/schemas/s", {"type": "avro", "schema": schema})
@@ -174,6 +179,9 @@ def test_bytes_stay_text_in_an_avro_topic_of_the_old_encoding(tmp_path):
 
         assert client.api("GET", "/broker/topics/old/export").json() == {"blob": "YWJjZA=="}
         assert [record.json(Text).blob for record in topic.read()] == [b"abcd"]
+
+        topic.send(Blob(b"\xfb\xff"))
+        assert list(topic.read())[1].json(Blob) == Blob(b"\xfb\xff")
 
 
 @pytest.mark.slow
