@@ -131,10 +131,12 @@ def get_call(path: str, key: str) -> Call[Entry | None]:
     """Return the request that reads a key. It uses the list endpoint, because only that reports the expiry time."""
 
     def entry_of(reply: Reply) -> Entry | None:
-        entries = _listed(reply).entries
-        return entries[0] if entries and entries[0].key == key else None
+        items = json_of(reply)["items"]
+        entry = _entry(items[0]) if items else None
+        return entry if entry is not None and entry.key == key else None  # a node of 0.15.0 ignores the header
 
-    return Call("GET", path, entry_of, {"prefix": _bytes(key), "limit": 1, "values": 1}, changes=False, lane="get")
+    parameters = {"prefix": _bytes(key), "limit": 1, "values": 1}
+    return Call("GET", path, entry_of, parameters, headers={"ayder-one-key": "1"}, changes=False, lane="get")
 
 
 def list_call(path: str, prefix: str, after: bytes) -> Call[Listing]:

@@ -26,6 +26,8 @@ import struct
 from collections.abc import Callable
 from typing import Final, NamedTuple, Protocol
 
+from msgspec import Struct
+
 from ayder.kv.commands import NAMESPACE_PREFIX, KvDeleted, KvExpired, KvRepeated, KvResult, KvStored, namespace_prefix
 from ayder.model.commands import KV_ONCE
 from ayder.model.entries import LogEntry
@@ -74,7 +76,7 @@ class InternalItems(Protocol):
     def recall(self, key: bytes) -> bytes | None:
         """Return the value of an internal item, or ``None``. Raises ``KvDamaged``."""
 
-    def keep(self, key: bytes, value: bytes | None) -> None:
+    def keep(self, key: bytes, value: bytes | None, *, is_new: bool = False) -> None:
         """Set an internal item, or remove it if ``value`` is ``None``. Watchers are not notified."""
 
     def apply(self, tag: int, payload: bytes, position: int, length: int, entry: LogEntry) -> KvResult: ...
@@ -104,18 +106,7 @@ class WindowLimits(NamedTuple):
         return self.minimum_s > 0 and age_ms <= self.minimum_s * 1000
 
 
-class _Once(NamedTuple):
-    """A decoded put or delete with an idempotency key. The wrapped command is ``payload[position : position + length]``."""
-
-    digest: bytes
-    window: WindowLimits
-    identity: bytes
-    tag: int
-    position: int
-    length: int
-
-
-class Use(NamedTuple):
+class Use(Struct, frozen=True, gc=False):
     """An incoming request's identity and digest, and the fields of its ``WindowLimits``. It may be a first use or a retry."""
 
     identity: bytes
@@ -125,7 +116,16 @@ class Use(NamedTuple):
     minimum_s: int = 0
 
 
-class Remembered(NamedTuple):
+class _Once(Struct, frozen=True, gc=False):
+    """A decoded put or delete with an idempotency key. The wrapped command is ``payload[position : position + length]``."""
+
+    use: Use
+    tag: int
+    position: int
+    length: int
+
+
+class Remembered(Struct, frozen=True, gc=False):
     """The stored record of an idempotency key's first use.
 
     ``digest`` is a hash of the request, which tells a retry from a different request with the same key.
@@ -226,21 +226,20 @@ def _decode(payload: bytes, position: int, length: int) -> _Once:
     wrapped_length = position + length - wrapped_start
     if wrapped_length < 0 or tag == KV_ONCE:
         raise CorruptLog(f"a KV command with an idempotency key is malformed ({length} bytes)")
-    window = WindowLimits(window_entries, window_ms, minimum_s)
-    identity = payload[identity_start:wrapped_start]
-    return _Once(digest, window, identity, tag, wrapped_start, wrapped_length)
+    use = Use(payload[identity_start:wrapped_start], digest, window_ms, window_entries, minimum_s)
+    return _Once(use, tag, wrapped_start, wrapped_length)
 
 
 # -- deduplication state ------------------------------------------------------------------------------------------
 def apply_once(store: InternalItems, payload: bytes, position: int, length: int, entry: LogEntry) -> KvResult:
     """Apply a command with an idempotency key, or return a retry's original result. Raises ``CorruptLog`` or ``KvDamaged``."""
     once = _decode(payload, position, length)
-    first_use = find(store, once.identity, once.window.maximum_ms, entry.log_time_ms)
+    use = once.use
+    first_use = find(store, use.identity, use.window_ms, entry.log_time_ms)
     if first_use is not None:
-        return first_use.result_for(once.identity, once.digest)
+        return first_use.result_for(use.identity, use.digest)
     result = store.apply(once.tag, payload, once.position, once.length, entry)
-    use = Use(once.identity, once.digest, once.window.maximum_ms, once.window.entries, once.window.minimum_s)
-    remember(store, use, _encode_result(result), details=once.identity, entry=entry)
+    remember(store, use, _encode_result(result), details=use.identity, entry=entry)
     return result
 
 
@@ -271,9 +270,8 @@ def find(store: InternalItems, identity: bytes, window_ms: int, log_time_ms: int
 
 
 def _decode_first_use(record: bytes) -> Remembered:
-    fixed_fields = _FIRST_USE.unpack_from(record)
-    identity = record[_FIRST_USE.size :]
-    return Remembered._make((*fixed_fields, identity))
+    fields = (*_FIRST_USE.unpack_from(record), record[_FIRST_USE.size :])
+    return Remembered(*fields)
 
 
 def _hash(identity: bytes) -> bytes:
@@ -304,7 +302,7 @@ def remember(store: InternalItems, use: Use, encoded_result: tuple[int, int, int
     hashed = _hash(use.identity)
     fixed_fields = _FIRST_USE.pack(use.digest, sequence, entry.index, entry.log_time_ms, *encoded_result)
     store.keep(_FIRST_USES + hashed, fixed_fields + details)
-    store.keep(_ORDER + namespace + _SEQUENCE.pack(sequence), hashed)
+    store.keep(_ORDER + namespace + _SEQUENCE.pack(sequence), hashed, is_new=True)
     store.keep(HEADS + namespace, _BOUNDS.pack(first, end + 1))
 
 

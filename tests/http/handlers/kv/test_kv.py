@@ -308,6 +308,22 @@ async def test_a_list_has_every_key_once_in_order() -> None:
         assert "value" not in (await client.get("/kv/app?prefix=b"))["items"][0]
 
 
+async def test_a_list_of_one_key_has_the_item_of_the_whole_list(clocks: Clocks) -> None:
+    one_key = {b"ayder-one-key": b"1"}
+    async with running() as client:
+        await put(client, "a", b"v", "?ttl_ms=500")
+        await put(client, "abc")
+        whole = await client.get("/kv/app?values=1")
+        for key in ("a", "ab", "abc", "", "k" * 1024):
+            page = (await client.call("GET", f"/kv/app?values=1&prefix={key}", headers=one_key, ok=200)).json()
+            items = [item for item in whole["items"] if item["key"] == key]
+            assert page == whole | {"items": items, "count": len(items)}
+        watched = (await client.call("GET", "/kv/app?watch=1&since=0&prefix=a", headers=one_key, ok=200)).json()
+        assert [change["key"] for change in watched["changes"]] == ["a"]
+        assert (await refused(client, "GET", "/kv/app?prefix=a", ayder_one_key=b"yes"))["parameter"] == "Ayder-One-Key"
+        assert (await refused(client, "GET", "/kv/app?prefix=a&after=a", ayder_one_key=b"1"))["parameter"] == "after"
+
+
 async def test_a_list_reports_expiry_times_and_the_revision_to_watch_from(clocks: Clocks) -> None:
     async with running() as client:
         await put(client, "lease", b"v", "?ttl_ms=500")
