@@ -52,7 +52,8 @@ def unpack(config: Config, layout: Layout, requests: list[ParsedRequest]) -> boo
                 head = layout.match(request.data, 0, len(request.data))
                 assert head is not None
                 line.headers = {name: head[group].decode() for name, group in layout.record_headers.items()} | line.headers
-            check_depth(body)
+            if line.json is not msgspec.UNSET:
+                check_depth(body)
             record = typed_record(line, max_key_bytes, max_headers).record
         except (AyderError, msgspec.MsgspecError, UnicodeError, RecursionError):
             return False

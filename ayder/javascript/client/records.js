@@ -62,7 +62,12 @@ export function batchLine(message) {
   const isTombstone = tombstone || (value === null && line.key_b64);
   if (isTombstone && !hasTombstoneHeader(line.headers)) line.headers = { ...line.headers, "ayder-tombstone": "1" };
   if (delayMs !== 0) line.headers = { ...line.headers, "ayder-deliver-after-ms": String(delayMs) };
-  return stringify(line);
+  const hasOnlyText = partition === undefined && priority === undefined && isTextByName(line.headers ?? {});
+  return hasOnlyText ? JSON.stringify(line) : stringify(line); // the checks of `stringify` cost more than the encoding
+}
+
+function isTextByName(headers) {
+  return Object.getPrototypeOf(headers) === Object.prototype && Object.values(headers).every((value) => typeof value === "string");
 }
 
 export function receipts(fields) {

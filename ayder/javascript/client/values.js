@@ -104,6 +104,7 @@ export function stringify(data) {
   let mark;
   const text = JSON.stringify(data, function (name, value) {
     if (typeof value === "bigint" || this[name] instanceof LongFraction) return (mark ??= newNumberMark()) + value;
+    if (typeof value === "string" || value === undefined) return value;
     if (typeof value === "number" && !Number.isFinite(value)) throw new TypeError(`JSON cannot hold ${value}`);
     const isOpaque = OPAQUE_TYPES.some((type) => value instanceof type) || value?.[Symbol.asyncIterator];
     if (isOpaque) throw new TypeError(`JSON cannot hold a ${value.constructor.name}`);

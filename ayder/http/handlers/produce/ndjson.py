@@ -379,6 +379,18 @@ class _BatchLine(JsonRecord):
 _decode_line = msgspec.json.Decoder(_BatchLine).decode
 
 
+def _decoded_line(line: bytes, meter: WorkMeter) -> JsonRecord:
+    """Decode a line of a typed batch. Raise the errors of ``check_depth`` and ``decode_in_steps``."""
+    try:
+        decoded: JsonRecord = decode_in_steps(_decode_line, line, meter)
+    except (msgspec.MsgspecError, RecursionError):
+        check_depth(line)
+        raise
+    if decoded.json is not msgspec.UNSET:  # no other field can nest, and the check would read all of a long value again
+        check_depth(line)
+    return decoded
+
+
 class KeyField(NamedTuple):
     """The JSON field that holds each record's key. If it ``is_optional``, a record without a valid key gets none."""
 
@@ -428,9 +440,7 @@ def parse_records(
         meter.spend(5 + len(line) // 20)
         meter.allocate(_RECORD_OVERHEAD_BYTES)
         try:
-            check_depth(line)
-            decoded = decode_in_steps(_decode_line, line, meter)
-            records.append(typed_record(decoded, max_key_bytes, max_headers))
+            records.append(typed_record(_decoded_line(line, meter), max_key_bytes, max_headers))
         except AyderError as error:
             raise AyderError(error.code, f"line {number}: {error.message}", **{**error.details, "line": number}) from None
         except msgspec.ValidationError as error:
