@@ -11,6 +11,7 @@ import pytest
 from tests.support.server import Server, by_hypercorn, by_serve
 from tests.support.soak import in_soak, short_and_long
 from tests.system.cluster.pipelined_ledger import running_ledger
+from tests.system.http2.nodes import HypercornCluster
 from tests.system.shop.deployment import Cluster
 
 pytestmark = pytest.mark.slow
@@ -36,6 +37,28 @@ def test_leaders_with_tls_are_killed_stopped_and_frozen(tmp_path, backend, round
     with ExitStack() as closing:
         cluster = Cluster(tmp_path, closing, {"ledger": ["admin", "produce:*", "read:*", "kv:*"]})
         cluster.start()
+        anyio.run(main, backend=backend)
+
+
+@pytest.mark.soak
+@pytest.mark.timeout(600)
+@pytest.mark.parametrize("backend", ["asyncio", "trio"])
+def test_leaders_under_hypercorn_are_killed_stopped_and_frozen(tmp_path, backend):
+    async def main():
+        urls = list(map(cluster.advertised_url, cluster.names))
+        async with running_ledger(
+            urls, cut_seed=3, token="dev", verify=ssl.create_default_context(cafile=cluster.authority)
+        ) as ledger:
+            for fault, recover in cluster.faults() * 2:
+                await ledger.wait_for("pipelined", "succeeded", "cuts")
+                leader = await anyio.to_thread.run_sync(cluster.wait_leader)
+                await anyio.to_thread.run_sync(fault, leader)
+                await ledger.wait_for("pipelined", "succeeded")
+                await anyio.to_thread.run_sync(recover, leader)
+
+    with HypercornCluster(tmp_path) as cluster:
+        cluster.start()
+        cluster.wait_founded()
         anyio.run(main, backend=backend)
 
 

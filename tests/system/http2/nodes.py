@@ -32,6 +32,10 @@ class HypercornCluster(Cluster):
     def advertised_url(self, name):
         return f"https://127.0.0.1:{self.tls_ports[name]}"
 
+    def faults(self):
+        """Return a kill, a stop and a freeze, each with the method that undoes it. All take a node's name."""
+        return [(self.kill, self.start), (self.stop, self.start), (self.pause, self.resume)]
+
     def _server(self, name):
         command = partial(self._hypercorn_command, name)
         launch = attrs.evolve(by_hypercorn_alone, command=command, environment=partial(self._environment, name))

@@ -7,6 +7,7 @@ import pytest
 
 from tests.support.server import Server, by_hypercorn, by_serve
 from tests.support.soak import short_and_long
+from tests.system.http2.nodes import HypercornCluster
 from tests.system.javascript.ledger import running_ledger
 from tests.system.javascript.programs import installed
 from tests.system.shop.deployment import Cluster
@@ -35,6 +36,24 @@ def test_leaders_with_tls_are_cut_off_killed_stopped_and_frozen(tmp_path, rounds
                     leader.wait()
                 ledger.wait_for("pipelined", "succeeded")
                 leader.signal(signal.SIGCONT)
+                ledger.check()
+
+
+@pytest.mark.soak
+@pytest.mark.timeout(600)
+def test_leaders_under_hypercorn_are_killed_stopped_and_frozen(tmp_path):
+    installed("node")
+    with HypercornCluster(tmp_path) as cluster:
+        cluster.start()
+        cluster.wait_founded()
+        urls = ",".join(map(cluster.advertised_url, cluster.names))
+        for fault, recover in cluster.faults() * 2:
+            with running_ledger(urls, NODE_EXTRA_CA_CERTS=cluster.authority) as ledger:
+                ledger.wait_for("pipelined", "succeeded")
+                leader = cluster.wait_leader()
+                fault(leader)
+                ledger.wait_for("pipelined", "succeeded")
+                recover(leader)
                 ledger.check()
 
 
