@@ -38,10 +38,6 @@ def jobs(client: Client, batch: int, _count: int) -> None:
             pass
 
 
-def run_handler(client: Client, concurrency: int, _count: int) -> None:
-    client.queue("jobs", uuid.uuid4().hex).run(lambda job: None, concurrency=concurrency, follow=False, signals=False)
-
-
 def worker(client: Client, batch: int, _count: int) -> None:
     with client.queue("jobs", uuid.uuid4().hex).worker() as batching:
         for job in batching.jobs(follow=False, batch=batch):

@@ -149,7 +149,7 @@ def large_operations(directory: Path) -> Iterator[Loads]:
         seconds, _ = operation(directory, count)
         return {"s": seconds}
 
-    yield {operation.__name__: partial(measure, operation, count) for operation, count, _ in large_state.OPERATIONS.values()}
+    yield {operation.__name__: partial(measure, operation, count) for operation, count in large_state.OPERATIONS.items()}
 
 
 @contextmanager

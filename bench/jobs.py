@@ -109,19 +109,6 @@ class Worker:
         os.killpg(self._process.pid, signal.SIGSTOP)
         return seconds
 
-    def requests_while_waiting(self, node: Node, runs: int, seconds: float) -> int:
-        """Start workflows that wait for events. Once all of them wait, count the node's requests for ``seconds``."""
-        os.killpg(self._process.pid, signal.SIGCONT)
-        self._ask_producer(f"waiting {runs}", str(runs))
-        queue = f"/broker/queue/{self.queue}.default/workers"
-        wait_for(lambda: json.loads(node.call("GET", queue)[0])["delayed"] == runs, "the runs do not wait", interval=0.2)
-        time.sleep(seconds)  # for the worker's last statistics
-        before = node.metric("ayder_http_requests_total")
-        time.sleep(seconds)
-        count = node.metric("ayder_http_requests_total") - before - 1  # one is a scrape
-        os.killpg(self._process.pid, signal.SIGSTOP)
-        return round(count)
-
     def _reach(self, numbers: range, share: float) -> tuple[int, float]:
         """Wait until this share of the jobs has run, and return their count and the time."""
         deadline = time.monotonic() + TURN_TIMEOUT_S

@@ -1,4 +1,4 @@
-"""What a read by key costs a node, beside NATS JetStream with a subject for each key, and how long browsers take to reconnect.
+"""What a read by key costs a node, beside NATS JetStream with a subject for each key.
 
 Each case has two topics, of which one is ten times the other. The keys that are read have the same number of records in both,
 spread among those of 5,000 other keys. No key is read twice in a case.
@@ -9,8 +9,6 @@ from __future__ import annotations
 import itertools
 import json
 import random
-import re
-import resource
 import time
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
@@ -20,23 +18,16 @@ from pathlib import Path
 from statistics import median
 from typing import Any, NamedTuple
 
-import trio
-
 from ayder.client import Client
 from bench import baselines, nats
-from bench.cluster import cluster
 from bench.node import AUTH, Node, free_port, fresh_directory
-from bench.waiting_clients import PATIENCE_S, RAISED_LIMITS
+from bench.waiting_clients import PATIENCE_S
 from tests.support.waiting import wait_for
 
 OTHER_KEYS = 5000
 ROUNDS = 5
 READS_PER_ROUND = 20
 PROBES = ROUNDS * READS_PER_ROUND
-BROWSERS = 1000
-DEVICES = 100_000
-FLEET_SIZES = (1_000_000, 24_000_000)
-"""The records of a topic that fits into the key index, and of one that does not."""
 
 
 class Topic(NamedTuple):
@@ -105,12 +96,6 @@ class Ayder:
 
     def last(self, topic: Topic, number: int) -> None:
         assert self._count(topic, f"key=probe-{number}&from=last:1") == 1
-
-    def last_of_device(self, topic: Topic, number: int) -> None:
-        assert self._count(topic, f"key=device-{number}&from=last:1") == 1
-
-    def last_in_own_partition(self, topic: Topic, number: int) -> None:
-        assert self._count(topic, f"key=device-{number}&from=last:1&own_partition=1") == 1
 
     def absent(self, topic: Topic, number: int) -> None:
         assert not self._count(topic, f"key=absent-{number}")
@@ -260,13 +245,13 @@ def _node(directory: Path, pack_after_ms: int = 86_400_000) -> Iterator[tuple[No
         yield node, Ayder(stack, node)
 
 
-def _pack(node: Node, patience_s: float = PATIENCE_S) -> None:
+def _pack(node: Node) -> None:
     def is_packed() -> bool:
         node.call("POST", "/broker/topics/other/produce", b"x")
         node.call("POST", "/admin/snapshot")
         return node.metric("ayder_log_bytes") - node.metric("ayder_log_packed_bytes") < 50_000
 
-    wait_for(is_packed, "the node does not pack its log", patience_s, interval=1)
+    wait_for(is_packed, "the node does not pack its log", PATIENCE_S, interval=1)
 
 
 def reads(root: Path, scaled: Callable[[int], int]) -> list[Row]:
@@ -299,94 +284,3 @@ def reads(root: Path, scaled: Callable[[int], int]) -> list[Row]:
             rows.append(_row("Packed: a page", [ayder], "page", batches))
             rows.append(_row("Packed: an event stream", [ayder], "stream", batches))
     return rows
-
-
-def _fill_fleet(node: Node, topic: Topic) -> None:
-    """Let the devices report in turn, in an order that has nothing to do with their numbers."""
-    devices = min(DEVICES, topic.size)
-    lines = [f'{{"key":"device-{number}","json":{number % 97}}}' for number in random.Random(0).sample(range(devices), devices)]
-    bodies = ["\n".join(lines[first : first + topic.batch]).encode() for first in range(0, devices, topic.batch)]
-    node.create_topic(topic.name, topic.partitions)
-    for body in bodies * (topic.size // devices):
-        node.call("POST", f"/broker/topics/{topic.name}/produce-ndjson?format=records", body)
-
-
-def beside_a_large_topic(root: Path, scaled: Callable[[int], int]) -> list[Row]:
-    """Measure ``last:1`` on a node that has only a small topic, and on one that also has a topic that outgrows the key index."""
-    small, large = [Topic(scaled(size), 1, 5000, 8) for size in FLEET_SIZES]
-    with ExitStack() as stack:
-        nodes = []
-        for topics in ([small], [large, small]):
-            directory = stack.enter_context(fresh_directory(root))
-            with _node(directory, pack_after_ms=1) as (node, _):
-                for topic in topics:
-                    _fill_fleet(node, topic)
-                _pack(node, 10 * PATIENCE_S)
-            node, ayder = stack.enter_context(_node(directory))
-            for topic in topics:  # the large topic fills the index before the small one is first read
-                ayder.absent(topic, 0)
-            nodes.append(ayder)
-        if large.size == FLEET_SIZES[1]:
-            checkup = json.loads(node.call("GET", "/admin/checkup")[0])
-            assert checkup.get("is_key_index_full"), (checkup["memory"], node.log)
-
-        alone, crowded = nodes
-        beside = _costs("last_of_device", [(alone, small), (crowded, small)])
-        own = _costs("last_in_own_partition", [(alone, small), (crowded, large)])
-    return [
-        Row("`last:1` in the small topic", beside, []),
-        Row("`last:1` with `own_partition`, in the node's largest topic", own, []),
-    ]
-
-
-async def _browse(port: int, url: str, last_id: str, events: int) -> None:
-    """Read a stream until it has sent this many events. Like a browser, reconnect a second after it has ended."""
-    while True:
-        resume = f"Last-Event-ID: {last_id}\r\n" if last_id else ""
-        request = f"GET {url} HTTP/1.1\r\nHost: 127.0.0.1\r\nAccept: text/event-stream\r\n{resume}\r\n"
-        async with await trio.open_tcp_stream("127.0.0.1", port) as stream:
-            await stream.send_all(request.encode())
-            unparsed = b""
-            async for data in stream:
-                *complete, unparsed = (unparsed + data).split(b"\n\n")
-                for event in complete:
-                    if found := re.search(rb"id: (\S+)\ndata: ", event):
-                        last_id = found[1].decode()
-                        events -= b"payment.received" in event
-                if events <= 0:
-                    return
-        await trio.sleep(1)
-
-
-async def _catch_up(nodes: list[Node], urls: list[str], last_id: str, events: int) -> tuple[float, float]:
-    """Open all streams at once. Return the elapsed and the CPU seconds until each has received this many events."""
-    began = time.perf_counter()
-    before_s = sum(node.cpu_s() for node in nodes)
-    async with trio.open_nursery() as nursery:
-        for node, url in zip(itertools.cycle(nodes), urls):
-            nursery.start_soon(_browse, node.port, url, last_id, events)
-    return time.perf_counter() - began, sum(node.cpu_s() for node in nodes) - before_s
-
-
-def reconnects(root: Path, records: int) -> list[float]:
-    """Kill a leader, and return ``_catch_up``'s figures for browsers that missed a fifth of the topic, and then all of it."""
-    _, most = resource.getrlimit(resource.RLIMIT_NOFILE)
-    resource.setrlimit(resource.RLIMIT_NOFILE, (most, most))
-    topic = Topic(max(records, 20 * BROWSERS), 20, 200, 8)
-    path = f"/broker/topics/{topic.name}/records"
-    with cluster(root, **RAISED_LIMITS) as nodes:
-        leader = nodes.nodes[nodes.leader()]
-        leader.create_topic(topic.name, topic.partitions)
-        pending = topic.records(BROWSERS)
-        fill(leader, topic, itertools.islice(pending, topic.size * 4 // 5))
-        cursor = json.loads(leader.call("GET", f"{path}?from=latest")[0])["next_cursor"]
-        fill(leader, topic, pending)
-        bodies = [json.dumps({"url": f"{path}?key=probe-{number}"}).encode() for number in range(BROWSERS)]
-        urls = [json.loads(leader.call("POST", "/tickets", body)[0])["url"] for body in bodies]
-
-        leader.kill()
-        survivors = {name: node for name, node in nodes.nodes.items() if node is not leader}
-        for name in survivors:
-            nodes.wait_healthy(name)
-        catch_up = partial(trio.run, _catch_up, list(survivors.values()), urls)
-        return [*catch_up(cursor, topic.history // 5), *catch_up("", topic.history)]

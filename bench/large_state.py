@@ -106,8 +106,5 @@ def kv_expiry(root: Path, keys: int) -> tuple[float, float]:
         return (time.perf_counter() - began) * keys / remaining, put_s
 
 
-OPERATIONS = {
-    "A repeated scrape of {:,} topics with lagging groups, after packing": (scrapes, 1000, "Before packing"),
-    "Expiry of {:,} KV keys, in elapsed time": (kv_expiry, 50_000, "Putting them in transactions"),
-}
-"""By label: the function, the size of the state, and what the function's second result is."""
+OPERATIONS = {scrapes: 1000, kv_expiry: 50_000}
+"""Each function, and the size of its state."""

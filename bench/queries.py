@@ -19,7 +19,6 @@ import duckdb
 from ayder.client import Client
 from bench.node import Node
 from tests.streams.join_formats import AVRO, ENCODERS, PROTO, START_MS
-from tests.support.waiting import wait_for
 from tests.system.size.api import batches
 
 PARTITIONS = 8
@@ -92,35 +91,6 @@ def measure_sql(node: Node, file: Path) -> tuple[float, float]:
     theirs_s, _ = _run_python(node, "-c", DUCKDB_TO_CSV, SUMS.format(f"'{file}'"), str(theirs))
     assert sorted(ours.splitlines()) == sorted(theirs.read_bytes().splitlines()), "the results differ"
     return ours_s, theirs_s
-
-
-def load_users(node: Node, users: int) -> None:
-    """Create the topic ``users``, and the table ``kv.users`` with the same rows."""
-    for numbers in batches(users, 5000):
-        body = b"".join(b'{"name":"user-%d","city":"city-%d"}\n' % (number, number % 100) for number in numbers)
-        for topic in ("users", "user-changes"):
-            node.call("POST", f"/broker/topics/{topic}/produce-ndjson?key_field=name", body)
-    definition = {"source": {"topic": "user-changes"}, "into": {"kv": "users", "by_record_key": True}}
-    node.call("PUT", "/streams/users", json.dumps(definition).encode())
-    wait_for(lambda: not json.loads(node.call("GET", "/streams/users")[0])["lag"], interval=0.2)
-
-
-def measure_pipeline(node: Node, users: str, orders: int) -> tuple[float, float]:
-    """Join the orders with ``users``. Return the time of the client and the node up to the first commit, and after that."""
-    name, times = f"joined-{time.monotonic_ns()}", []
-
-    def note_time(*_: object) -> None:
-        times.append(time.process_time() + node.cpu_s())
-
-    statement = f"select o.*, u.city from orders o join {users} u on o.user = u.name"
-    with Client(node.url, token="dev") as client:
-        note_time()
-        client.sql_into(statement, into=name, group=name, source="orders", follow=False, progress=note_time)
-        note_time()
-    output = json.loads(node.call("GET", f"/broker/topics/{name}")[0])
-    assert sum(partition["high_watermark"] for partition in output["partitions"]) == orders
-    began, started, *_, ended = times
-    return started - began, ended - started
 
 
 # -- joins --

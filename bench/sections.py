@@ -369,21 +369,6 @@ def workflows(scale: Scale) -> Section:
     return Section(table(("Workflow", "Time", "Compared with", "Its time", "Speed ÷ that"), rows))
 
 
-def workflow_waits(scale: Scale) -> Section:
-    options, runs, period_s = jobs.Options(8, "processes", keeps_results=True), scale.records(2000), scale.seconds(10)
-    with Node(scale.root) as node, jobs.tasks(node, options, has_workflows=True) as worker:
-        worker.run_workflow("chord", 16)  # the sender connects
-        call_s = median(worker.run_workflow("calls", 20) / 20 for _ in range(scale.rounds(3)))
-        chain_s = median(worker.run_workflow("slow_chain", 10) for _ in range(scale.rounds(3)))
-        rows = [
-            ("`enqueue().get()` of one task", ms(1000 * call_s)),
-            ("A chain of ten steps of 100 ms", f"{figure(chain_s)} s"),
-            (f"Requests of the idle worker in {period_s:g} seconds", worker.requests_while_waiting(node, 0, period_s)),
-            (f"The same while {runs:,} runs wait for events", worker.requests_while_waiting(node, runs, period_s)),
-        ]
-    return Section(table(("Measurement", "Result"), rows))
-
-
 def fairness(scale: Scale) -> Section:
     tenants, rows = scale.records(100), []
     backlog = 10_000 * tenants  # quick jobs are received by the hundred, and the backlog must outlast every small tenant
@@ -747,8 +732,6 @@ def python_client(scale: Scale) -> Section:
             "`send`": (partial(client.send, ours), xadd, count),
             "`send` under asyncio": (partial(anyio.run, client.send_async, node.url), xadd, count),
             "`producer.send`": (partial(client.send_batched, ours), partial(client.xadd_pipelined, redis), 30 * count),
-            "`queue.run()`": (partial(client.run_handler, ours, 1), partial(client.xreadgroup, redis, 1), count),
-            "`queue.run(concurrency=8)`": (partial(client.run_handler, ours, 8), partial(client.xreadgroup, redis, 8), count),
             "`queue.jobs()`": (partial(client.jobs, ours, 1), partial(client.xreadgroup, redis, 1), count),
             "`queue.worker().jobs(batch=50)`": (partial(client.worker, ours, 50), partial(client.xreadgroup, redis, 50), count),
         }
@@ -794,24 +777,6 @@ def whole_topics(scale: Scale) -> Section:
         for label, (ours, theirs) in found.items()
     ]
     return Section(table(("Query", "Records", "CPU time", "DuckDB's", "× DuckDB"), rows))
-
-
-def lookups(scale: Scale) -> Section:
-    orders, users = scale.records(50_000), scale.records(100_000)
-    with Node(scale.root) as node:
-        queries.load_orders(node, scale.root / "orders.ndjson", orders, users)
-        queries.load_users(node, users)
-        sources = {"A topic that is read once": "users", "A table (`kv.NAME`)": "kv.users"}
-        loads = {label: partial(queries.measure_pipeline, node, source, orders) for label, source in sources.items()}
-        found = in_turns(scale.rounds(3), loads)
-    (topic_start_s, topic_rest_s), _ = found.values()
-    rows = []
-    for label, (start_s, rest_s) in found.items():
-        ratios = rest_s / topic_rest_s, (start_s + rest_s) / (topic_start_s + topic_rest_s)
-        rows.append((label, duration(start_s), duration(rest_s), *(f"{ratio:.2f}" for ratio in ratios)))
-    return Section(
-        table(("Joined with", "CPU time to start", "For the backlog", "Backlog ÷ the topic's", "With the start"), rows)
-    )
 
 
 def shared_groups(scale: Scale) -> Section:
@@ -871,17 +836,6 @@ def key_reads(scale: Scale) -> Section:
     return Section(table(("Case", "Small topic", "Large topic", "Large ÷ small", "NATS: small", "Large", "Large ÷ NATS"), rows))
 
 
-def key_index(scale: Scale) -> Section:
-    found = keys.beside_a_large_topic(scale.root, scale.records)
-    rows = [(label, ms(alone), ms(crowded), figure(crowded / alone, 2)) for label, (alone, crowded), _ in found]
-    return Section(table(("Case", "Only the small topic", "With the large topic", "Ratio"), rows))
-
-
-def key_reconnects(scale: Scale) -> Section:
-    figures = keys.reconnects(scale.root, scale.records(200_000))
-    return Section(table(("Resuming: time", "CPU time", "Reloading: time", "CPU time"), [list(map(duration, figures))]))
-
-
 def sizing(scale: Scale) -> Section:
     rows = []
     for label, (kind, usual) in large_state.STATES.items():
@@ -893,23 +847,12 @@ def sizing(scale: Scale) -> Section:
     return Section(table(head, rows))
 
 
-def large_operations(scale: Scale) -> Section:
-    rows = []
-    for label, (measure, usual, other) in large_state.OPERATIONS.items():
-        count = scale.records(usual)
-        seconds, other_s = measure(scale.root, count)
-        rows.append((label.format(count), duration(seconds), other, figure(seconds / other_s, 2)))
-    return Section(table(("Operation", "Time", "Compared with", "÷ that"), rows))
-
-
 SECTIONS: dict[str, Callable[[Scale], Section]] = {
     one.__name__: one
     for one in (
         concurrent_calls,
         clients,
         key_reads,
-        key_index,
-        key_reconnects,
         consumers,
         workers_and_readers,
         shared_rates,
@@ -924,9 +867,6 @@ SECTIONS: dict[str, Callable[[Scale], Section]] = {
         rocket,
         catch_up,
         sizing,
-        large_operations,
-        workflow_waits,
-        lookups,
         tasks,
         task_overhead,
         workflows,

@@ -50,16 +50,9 @@ def slow_chain(steps: int) -> int:
     return number
 
 
-@tasks.workflow(name="wait")
-def wait(number: int) -> None:
-    tasks.wait_for_event(f"event-{number}", timeout=3600)
-
-
 def run_workflow(shape: str, steps: int) -> int:
     if shape == "calls":
         return sum(increment.enqueue(0).get(timeout=WORKFLOW_TIMEOUT_S) for _ in range(steps))
-    if shape == "waiting":
-        return len([wait.enqueue(number) for number in range(steps)])
     workflow = {"chain": chain, "slow_chain": slow_chain, "chord": chord, "fan_out": fan_out}[shape]
     return workflow.enqueue(steps).get(timeout=WORKFLOW_TIMEOUT_S)
 
