@@ -16,7 +16,8 @@ from tests.system.aging.features.events import Events
 from tests.system.aging.features.group_dead_letters import GroupDeadLetters
 from tests.system.aging.features.housekeeping import SMALL_WINDOW
 from tests.system.aging.features.jobs import Jobs
-from tests.system.aging.features.operations import Archive, Members, Restarts, Restores
+from tests.system.aging.features.live_jobs import LiveJobs
+from tests.system.aging.features.operations import Archive, Maintenance, Members, Restarts, Restores
 from tests.system.aging.features.sharing import Sharing
 from tests.system.aging.features.tasks import TaskCalls
 from tests.system.aging.features.workers import Workers
@@ -94,6 +95,12 @@ def test_the_blocking_client(seed, steps, tmp_path):
 @pytest.mark.parametrize(("seed", "steps"), [(108, 40), *(in_soak(seed, 160) for seed in SOAK_SEEDS[::5])])
 def test_workflows_that_wait(seed, steps, tmp_path):
     run(Plan(seed, steps, features=(Events, Restarts), uses_blocking_client=True), tmp_path)
+
+
+@pytest.mark.soak
+@pytest.mark.parametrize("seed", SOAK_SEEDS[:3])
+def test_live_jobs_on_a_small_topic(seed, tmp_path):
+    run(Plan(seed, steps=80, features=(LiveJobs, Restarts, Maintenance)), tmp_path)
 
 
 @pytest.mark.soak
