@@ -17,7 +17,7 @@ from ayder.schemas.avro.logical_types import FRACTION_DIGITS, is_decimal, logica
 from ayder.schemas.avro.names import ITEMS_KEY, branch_name, definitions, kind_of, resolved
 from ayder.schemas.avro.plain_values import stored_default
 from ayder.schemas.avro.validation import checked_schema
-from ayder.schemas.protobuf.descriptors import WELL_KNOWN, is_map, root_message
+from ayder.schemas.protobuf.descriptors import WELL_KNOWN, files_of, is_map, root_message
 from ayder.schemas.protobuf.values import AS_JSON, WRAPPERS
 from ayder.schemas.versions.subjects import SchemaContent
 
@@ -32,6 +32,7 @@ _SCALARS: Final = {
 }
 """The kind and the zero of each Protobuf scalar that is not an integer."""
 _INTEGER: Final = ("integer", 0)
+_ANY: Final = f"{WELL_KNOWN}Any"
 _WELL_KNOWN_TYPES: Final[dict[str, _Type]] = {f"{WELL_KNOWN}Timestamp": ["timestamp", 0], f"{WELL_KNOWN}Duration": ["seconds"]}
 
 
@@ -107,6 +108,7 @@ class _ProtobufTypes:
         self.has_bytes = False
         self.named: dict[str, _Type] = {}
         root = root_message(content.compiled, content.message)
+        self._files = [] if root is None else [root.file.pool.FindFileByName(file.name) for file in files_of(content.compiled)]
         self.root = ["json"] if root is None else self._message(root)
         while self._undefined:
             message = self._undefined.pop()
@@ -116,12 +118,24 @@ class _ProtobufTypes:
         name = message.full_name
         if name in WRAPPERS:
             return self._item(message.fields_by_name["value"])
+        if name == _ANY:
+            if name not in self.named:
+                self.named[name] = []
+                self.named[name] = ["any", {packed.full_name: self._message(packed) for packed in self._packable()}]
+            return ["named", name]
         if name in AS_JSON:
             return _WELL_KNOWN_TYPES.get(name, ["json"])
         if name not in self.named:
             self.named[name] = []
             self._undefined.append(message)
         return ["named", name]
+
+    def _packable(self) -> list[Any]:
+        """Return the messages that an ``Any`` can hold."""
+        messages = [message for file in self._files for message in file.message_types_by_name.values()]
+        for message in messages:  # the list grows
+            messages += [nested for nested in message.nested_types if not nested.GetOptions().map_entry]
+        return messages
 
     def _record(self, message: Any) -> _Type:
         current_names = {name for field in message.fields for name in (field.name, field.json_name)}
@@ -132,6 +146,8 @@ class _ProtobufTypes:
             old_names = [name for old in versions if old.type == field.type for name in (old.name, old.json_name)]
             names = [field.name, field.json_name, *(name for name in old_names if name not in current_names)]
             fields.append({"names": list(dict.fromkeys(names)), **self._field(field)})
+            if field.json_name != field.name:
+                fields[-1]["json_name"] = field.json_name
         return ["record", fields]
 
     def _field(self, field: Any) -> dict[str, Any]:
@@ -149,6 +165,8 @@ class _ProtobufTypes:
         if field.enum_type is not None:
             return self._enum(field.enum_type)
         self.has_bytes |= field.type == FieldDescriptor.TYPE_BYTES
+        if field.cpp_type in (FieldDescriptor.CPPTYPE_INT64, FieldDescriptor.CPPTYPE_UINT64):
+            return ["integer", 64]
         return [_SCALARS.get(field.type, _INTEGER)[0]]
 
     def _enum(self, enum: Any) -> _Type:

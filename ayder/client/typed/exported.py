@@ -20,7 +20,7 @@ from datetime import date, datetime, time
 from decimal import Decimal
 from enum import IntEnum
 from types import NoneType
-from typing import Any, Final, TypeAlias, get_origin
+from typing import Any, Final, TypeAlias, cast, get_args, get_origin
 from uuid import UUID
 
 from ayder.client.typed import scalars
@@ -49,6 +49,7 @@ CLASSES: Final[Mapping[str, type]] = {
 STORED_AS_BYTES: Final = ("bytes", "decimal", "uuid", "duration")
 """The kinds that Avro JSON writes as a string with one character for each byte."""
 _NOT_FINITE: Final = {"nan": "NaN", "inf": "Infinity", "-inf": "-Infinity"}
+_BOOLEAN_KEYS: Final = {"true": True, "false": False}
 
 
 class Match(IntEnum):
@@ -91,7 +92,11 @@ class Exporter:
                 return [self.export(item, arguments[0], items) for item in scalars.of_type(value, list)]
             case "map":
                 items = item_annotation(only_member(annotation))
-                return {key: self.export(item, arguments[0], items) for key, item in scalars.of_type(value, dict).items()}
+                keys = _BOOLEAN_KEYS if get_args(only_member(annotation))[:1] == (bool,) else {}
+                entries = scalars.of_type(value, dict).items()
+                return {keys.get(key, key): self.export(item, arguments[0], items) for key, item in entries}
+            case "any" if value:
+                return self._packed(scalars.of_type(value, dict), arguments[0], annotation)
             case "enum":
                 return self._enum(value, *arguments, member=only_member(annotation))
             case _ if kind in scalars.SCALARS:
@@ -122,7 +127,15 @@ class Exporter:
             return float(exported) if arguments[1] else int(exported)
         if isinstance(exported, float) and not math.isfinite(exported) and float not in allowed:
             return _NOT_FINITE[repr(exported)]
-        return exported
+        return int(exported) if allowed == [int] and isinstance(exported, float) and exported.is_integer() else exported
+
+    def _packed(self, value: dict[str, Any], types: dict[str, Type], annotation: Any) -> dict[str, Any]:
+        """Convert Protobuf's ``Any``. An export has it as Protobuf's libraries write it, and a class gets it like any message."""
+        schema = types.get(value["@type"].rpartition("/")[2], ["json"])
+        exporter = self if class_fields(only_member(annotation)) else _LibraryForms(self.named, self.spelling)
+        if self.resolved(schema)[0] == "record":
+            return cast(dict[str, Any], exporter.export(value, schema, annotation))
+        return {name: exporter.export(item, schema if name == "value" else ["json"], Any) for name, item in value.items()}
 
     def _enum(self, value: Any, numbers: dict[str, Any], others: dict[str, int], default: str | None, *, member: Any) -> Any:
         if self.spelling != "protobuf":
@@ -171,7 +184,8 @@ class Exporter:
             return None
         attempts = [(name, value) for name in branches if name != "null"]
         has_choice = len(attempts) > 1
-        if isinstance(value, dict) and len(value) == 1 and (has_choice or self.spelling != "decoded"):
+        is_optional = "null" in branches and not has_choice  # a decoded value names the branches of all other unions
+        if isinstance(value, dict) and len(value) == 1 and not (is_optional and self.spelling == "decoded"):
             [(given, inner)] = value.items()
             names = [given] if given in branches else [name for name in branches if _short_name(name) == given]
             attempts[:0] = [(name, inner) for name in names]
@@ -204,7 +218,8 @@ class Exporter:
         allowed = value_members(annotation)
         kind = self.resolved(branches[name])[0]
         if len(allowed) > 1:
-            by_name = [member for member in allowed if getattr(member, "__name__", "") == _short_name(name)]
+            classes = allowed if branches[name][0] == "named" else []  # the branch ``int`` may be a date
+            by_name = [member for member in classes if getattr(member, "__name__", "") == _short_name(name)]
             matching = by_name or [member for member in allowed if _suits(member, kind)]
             if len(matching) == 1:
                 exported = self.export(value, branches[name], matching[0])
@@ -213,6 +228,23 @@ class Exporter:
                 except ValueError as error:
                     raise Unreadable(error) from None
         return self.export(value, branches[name], annotation)
+
+
+class _LibraryForms(Exporter):
+    """Converts a message to the JSON of Protobuf's libraries: JSON names, 64-bit integers as text, and no defaults."""
+
+    def _scalar(self, value: Any, kind: str, arguments: list[Any], allowed: list[Any]) -> Any:
+        exported = super()._scalar(value, kind, arguments, allowed)
+        return str(exported) if kind == "integer" and arguments == [64] else exported
+
+    def _record(self, value: dict[str, Any], fields: list[Any], targets: list[ClassField] | None) -> dict[str, Any]:
+        result = super()._record(value, fields, targets)
+        for field in fields:
+            if (name := field["names"][0]) in result:
+                item = result.pop(name)
+                if "default" not in field or item != self.default(field, Any):
+                    result[field.get("json_name", name)] = item
+        return result
 
 
 def matching_fields(field: Any, targets: list[ClassField] | None) -> dict[str, ClassField]:

@@ -31,7 +31,7 @@ def of_type(value: Any, *types: type) -> Any:
     return value
 
 
-def integer(value: Any) -> int:
+def integer(value: Any, _bits: int = 0) -> int:
     """Protobuf also writes an integer as text, with a point or with an exponent."""
     return value if type(value) is int else int(_EXACT.to_integral_exact(Decimal(str(of_type(value, float, str)))))
 

@@ -31,6 +31,8 @@ _NEVER: Final = Annotated[str, msgspec.Meta(min_length=1 << 30)]
 """A type that no stored value has."""
 _MAX_SEARCHED_NAMES: Final = 12
 """Searching a value for this many names takes as long as parsing it."""
+_MIN_NORMAL_FLOAT: Final = 2.0**-126
+"""Above this, single precision keeps six digits."""
 _UNCHANGED: Final = {"null": None, "boolean": bool, "string": str, "integer": int, "double": float}
 """The JSON types of the kinds whose usual spelling suits every annotation."""
 
@@ -40,7 +42,8 @@ class _ShortFloat(float):
 
 
 def _short_float(_kind: type, value: Any) -> _ShortFloat:
-    if float(f"{scalars.of_type(value, int, float):.6g}") != value and scalars.single_precision(value) != value:
+    is_short = float(f"{scalars.of_type(value, int, float):.6g}") == value and abs(value) > _MIN_NORMAL_FLOAT
+    if value and not is_short and scalars.single_precision(value) != value:
         raise ValueError("the number is rounded")
     return _ShortFloat()
 

@@ -4,7 +4,7 @@ import dataclasses
 import enum
 import json
 import pickle
-from datetime import UTC, datetime, timedelta, timezone
+from datetime import UTC, date, datetime, timedelta, timezone
 from decimal import Decimal
 from typing import Any, Generic, TypedDict, TypeVar
 
@@ -15,9 +15,10 @@ from hypothesis import assume, given, settings
 from hypothesis import strategies as st
 
 from ayder.client import Record
+from ayder.client.typed.value_types import as_decoded
 from ayder.schemas.avro.codec import AvroCodec
 from ayder.schemas.avro.encoder import AvroEncoder
-from ayder.schemas.decoding import NEW_VALUE
+from ayder.schemas.decoding import ReadOptions
 from ayder.schemas.errors import Undecodable
 from ayder.schemas.protobuf.codec import ProtobufCodec
 from ayder.schemas.topics.topic_values import _encode
@@ -43,8 +44,10 @@ def avro(value, **fields):
 @pytest.fixture(scope="module")
 def order():
     text = """syntax = "proto3"; import "google/protobuf/duration.proto"; import "google/protobuf/struct.proto";
+        import "google/protobuf/any.proto";
         message Row { enum State { NEW = 0; PAID = 1; } int64 item_count = 1; State state = 2; optional string note = 3;
-        Row parent = 4; google.protobuf.Duration wait = 5; google.protobuf.Value extra = 6; map<int32, double> parts = 7; }"""
+        Row parent = 4; google.protobuf.Duration wait = 5; google.protobuf.Value extra = 6; map<int32, double> parts = 7;
+        google.protobuf.Any packed = 8; map<bool, string> labels = 9; }"""
     return SchemaContent("proto", text, None, compiled_set(text))
 
 
@@ -71,10 +74,12 @@ def test_every_avro_type_is_read_as_it_is_exported(data):
         b"{}",
         b'{"itemCount":"1e2","state":1,"note":null,"parent":{"parent":{"item_count":2.0,"state":7}}}',
         b'{"item_count":null,"wait":"-1.5s","extra":null,"parts":{"1":"NaN","-2":"0.5"}}',
+        b'{"packed":{"@type":"x/Row","item_count":3,"state":0,"note":"","parts":{},"parent":{"state":1,"packed":{}}}}',
+        b'{"packed":{"@type":"x/google.protobuf.Any","value":{"@type":"x/google.protobuf.Duration","value":"1.5s"}}}',
     ],
 )
 def test_protobuf_is_read_as_it_is_exported(order, text):
-    codec = ProtobufCodec(order.compiled, encoding="json", apply_defaults=True, options=NEW_VALUE)
+    codec = ProtobufCodec(order.compiled, encoding="json", apply_defaults=True, options=ReadOptions(proto_names=True))
     assert stored(order, text).json(dict) == codec.decode(text)
 
 
@@ -118,6 +123,46 @@ def test_a_class_chooses_among_the_names_and_forms_of_a_field(order, name, state
     assert stored(order, {"parent": value}).json(Box[Camel]) == Box(Camel(3))
     assert stored(order, value).json(Typed) == {"item_count": 3, "note": None}
     assert stored(order, value).json() == value
+
+
+def holder(**annotations):
+    return dataclasses.make_dataclass("Holder", annotations.items())
+
+
+@pytest.mark.slow
+def test_a_class_reads_the_message_in_an_any(order):
+    record = stored(order, {"packed": {"@type": "x/Row", "item_count": "3"}})
+    assert record.json(holder(packed=Camel)).packed == Camel(3)
+
+
+@pytest.mark.slow
+def test_a_map_has_boolean_keys_on_request(order):
+    record = stored(order, {"labels": {"true": "a", "false": "b"}})
+    assert record.json(holder(labels=dict[bool, str])).labels == {True: "a", False: "b"}
+
+
+DATE_OR_LONG = ["long", {"type": "int", "logicalType": "date"}]
+
+
+@pytest.mark.parametrize(
+    ("kind", "annotation", "sent", "expected"),
+    [
+        ("float", float, 1e-60, 0.0),
+        ("float", float, 1.23e-44, 1.26117e-44),
+        ("float", int, 2**24 + 1, 2**24),
+        (DATE_OR_LONG, int | date, {"int": 3}, date(1970, 1, 4)),
+        (DATE_OR_LONG, int | date, "2026-03-01", date(2026, 3, 1)),
+        (DATE_OR_LONG, int | date, {"long": 3}, 3),
+    ],
+)
+def test_a_number_is_that_of_its_type(kind, annotation, sent, expected):
+    assert avro({"x": sent}, x={"type": kind}).json(holder(x=annotation)).x == expected
+
+
+def test_a_decoded_union_of_one_type_names_its_branch():
+    record = avro({"x": "1969-12-31"}, x={"type": DATE_OR_LONG[1:]}, n={"type": "long", "default": 7})
+    decoded = dataclasses.replace(record, _value_type=as_decoded(record._value_type, {"x": "int"}))
+    assert decoded.json(holder(x=date, n=int)).n == 7
 
 
 PAID = {"type": {"type": "long", "logicalType": "timestamp-millis"}}
@@ -164,3 +209,33 @@ def test_a_stored_value_that_fits_two_classes_is_not_guessed():
 
 def test_a_pickled_record_keeps_its_schema():
     assert pickle.loads(pickle.dumps(avro({}, n={"type": "long", "default": 7}))).json(dict) == {"n": 7}
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("encodings", [("plain-json", "avro-json", "plain-json"), ("avro-json", "plain-json", "avro-json")])
+def test_a_record_keeps_the_kind_of_json_that_it_was_written_in(ayder, encodings):
+    name = encodings[0]
+    schema = {"type": "record", "name": "R", "fields": [{"name": "data", "type": "bytes"}]}
+    ayder.api("PUT", f"/schemas/{name}", {"type": "avro", "schema": schema})
+    topic = ayder.topic(name)
+    topic.create(2, schema={"name": name})
+    queue = ayder.queue(name, "workers")
+    queue.configure(dead_letter=f"{name}.dead")
+    for encoding in encodings:
+        ayder.api("PUT", f"/broker/topics/{name}/schema", {"name": name, "encoding": encoding})
+        topic.send(topic.encode({"data": "dGVzdA=="}), partition=1)  # each of its two forms is valid in the other kind too
+
+    def contents(records):
+        return [record.json(holder(data=bytes)).data for record in records]
+
+    assert contents(topic.read()) == [b"test"] * 3
+    assert contents(ayder.topic(f"{name},none*").read()) == [b"test"] * 3
+    assert contents(ayder.group("g").read(name, follow=False)) == [b"test"] * 3
+    for batch in (1, 10):  # the second turn has redriven jobs
+        jobs = []
+        for job in queue.jobs(follow=False, batch=batch):
+            with job:
+                jobs.append(job)
+                job.dead_letter()
+        assert contents(jobs) == [b"test"] * 3
+        queue.redrive()

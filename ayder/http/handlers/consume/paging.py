@@ -15,6 +15,7 @@ from ayder.broker.state.topics import Topic
 from ayder.http.context import Context
 from ayder.http.encoding.large_pages import cost_us, is_slow, render_in_thread
 from ayder.http.encoding.pages import BINARY, NAMED_FRAMES, NDJSON, render
+from ayder.http.encoding.value_types import slices_by_partition, value_type_fields
 from ayder.http.handlers.consume.read_options import ReadOptions
 from ayder.http.messages import EVENT_STREAM, JSON, Headers, Response, Work
 from ayder.http.parsing.params import accepted
@@ -71,8 +72,8 @@ def page_response(
     media_type = content_type
     if content_type == NAMED_FRAMES:
         content_type = BINARY
-        if count and (value_type := context.schemas.value_type(topic)):
-            fields = msgspec.json.encode({"value_type": value_type.text}) + b"\n"
+        if count and (described := value_type_fields(context.schemas, topic, slices_by_partition(parts))):
+            fields = msgspec.json.encode(described) + b"\n"
         else:
             media_type = BINARY
 
