@@ -1,6 +1,6 @@
 """Selects the headers that a query's copy of a record keeps: its producer's, but not those that describe the original itself.
 
-The Python client has the same rule for pipelines, in ``client/sql/pipeline/output.py``.
+The Python client cannot import this module, so ``client/sql/pipeline/output.py`` repeats the rule. A test compares the two.
 """
 
 from __future__ import annotations
