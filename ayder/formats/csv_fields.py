@@ -1,6 +1,7 @@
 """Reads the CSV columns that go into the fields of a schema. The field's type decides, and not the column's other cells.
 
 * In a text field, a cell stays as it was written.
+* In a bytes field, a cell is Base64. So is a marker such as ``NULL``, which is rejected unless the request says which it is.
 * In a number field, each cell is a number in the file's format, even ``0300`` and ``+300``. Any other cell is rejected here,
   because a schema would accept the text ``1.250`` as 1.25, whatever the file's format is.
 * In an integer field, pandas' ``5.0`` is 5. A boolean field also takes PostgreSQL's ``t`` and ``f``, and MySQL's 1 and 0.
@@ -25,19 +26,22 @@ from ayder.formats.csv_columns import MARKERS, MAX_QUOTED_CHARACTERS, ColumnRead
 from ayder.formats.csv_numbers import DECIMALS, MAY_BE_NUMBER, PLAIN_FRACTION, PLAIN_INTEGER, Decimals, formal, number_reader
 
 FieldKind = Literal[
-    "text", "number", "integer", "boolean", "required text", "required number", "required integer", "required boolean",
+    "text", "required text", "text or other", "bytes", "number", "integer", "boolean",
     "date", "time", "timestamp", "millis", "micros", "nanos",
 ]  # fmt: skip
 """The types that decide how a cell is read. The last three are timestamps that are stored as integers of that unit.
 
-A required field cannot hold null. An empty cell is ``""`` in required text, and is rejected in the others.
+Required text cannot hold null, so its empty cell is ``""``. Between text or another type, the column's cells decide.
 """
+MAY_BE_EMPTY_TEXT: Final = ("text", "text or other", "bytes")
+"""The kinds that can hold both null and an empty text."""
 ANY_COLUMN: Final = ""
 """The name under which the kind of every column is given, if the schema is a map."""
 
 _UNIX_TIME_DIGITS: Final = {"millis": 13, "micros": 16, "nanos": 19}
 _NOT_FINITE: Final = ("NaN", "Infinity", "-Infinity")
 """The numbers that JSON can only write as text."""
+_BASE64_MARKERS: Final = frozenset(filter(re.compile("[a-z/-]{2,}").fullmatch, MARKERS))
 _BOOLEANS: Final = {"true": True, "t": True, "1": True, "false": False, "f": False, "0": False}
 _ZERO_FRACTION: Final = re.compile(r"\.(?!000\Z)0+\Z")
 """Three zeros are excluded, because they could be a group of thousands."""
@@ -56,8 +60,10 @@ class FieldMismatch(ValueError):
 
 
 def field_column(name: str, kind: FieldKind, missing: Missing | None) -> FieldColumn:
-    classes = {"text": FieldColumn, "number": _NumberColumn, "integer": _NumberColumn, "boolean": _BooleanColumn}
-    return classes.get(kind.removeprefix("required "), _TimeColumn)(name, kind, missing)
+    if kind in ("text", "required text"):
+        return FieldColumn(name, kind, missing)
+    classes = {"bytes": _BytesColumn, "number": _NumberColumn, "integer": _NumberColumn, "boolean": _BooleanColumn}
+    return classes.get(kind, _TimeColumn)(name, kind, missing)
 
 
 class FieldColumn:
@@ -65,8 +71,7 @@ class FieldColumn:
 
     def __init__(self, name: str, kind: FieldKind, missing: Missing | None) -> None:
         self.name = name
-        self._kind = kind.removeprefix("required ")
-        self._is_required = kind != self._kind
+        self._kind = kind
         self._missing = missing
 
     def _is_missing(self, cell: str) -> bool:
@@ -74,13 +79,8 @@ class FieldColumn:
             return self._missing == "null"
         return not cell or (self._missing != "text" and cell.lower() in MARKERS)
 
-    def _require_value(self, cell: str, cells: Sequence[str], lines: Sequence[int]) -> None:
-        if self._is_required and self._is_missing(cell):
-            problem = "is a missing value, which this field would store as 0 or false; fill it in, or declare the field optional"
-            raise FieldMismatch(self.name, lines[cells.index(cell)], cell, problem)
-
     def is_text(self) -> bool:
-        return self._kind == "text"
+        return self._kind in ("text", "required text")
 
     def observe(self, cells: Sequence[str], lines: Sequence[int]) -> None:
         """Look at the next cells. ``lines`` has the line number of each. May raise ``FieldMismatch``."""
@@ -101,9 +101,20 @@ class FieldColumn:
         return iter(())
 
     def reader(self) -> ColumnReader:
-        if self._is_required:
+        if self._kind == "required text":
             return lambda cells: cells
         return lambda cells: [cell or None for cell in cells]
+
+
+class _BytesColumn(FieldColumn):
+    def observe(self, cells: Sequence[str], lines: Sequence[int]) -> None:
+        for line, cell in zip(lines, cells, strict=True):
+            if self._missing is None and cell.lower() in _BASE64_MARKERS:
+                problem = "could be a missing value or Base64: pass missing=null for the first, or missing=text for the second"
+                raise FieldMismatch(self.name, line, cell, problem)
+
+    def reader(self) -> ColumnReader:
+        return lambda cells: [None if self._is_missing(cell) else cell for cell in cells]
 
 
 class _NumberColumn(FieldColumn):
@@ -120,7 +131,6 @@ class _NumberColumn(FieldColumn):
         if "comma" in self._misfits:  # these fit the other formats
             unusual = filterfalse(PLAIN_FRACTION.fullmatch, unusual)
         for cell in unusual:
-            self._require_value(cell, cells, lines)
             if cell and not (self._kind == "number" and PLAIN_FRACTION.fullmatch(cell)):
                 self._is_plain = False
             if self._is_missing(cell) or cell in _NOT_FINITE:
@@ -161,7 +171,6 @@ class _NumberColumn(FieldColumn):
 class _BooleanColumn(FieldColumn):
     def observe(self, cells: Sequence[str], lines: Sequence[int]) -> None:
         for cell in dict.fromkeys(cells):
-            self._require_value(cell, cells, lines)
             if cell.lower() not in _BOOLEANS and not self._is_missing(cell):
                 raise FieldMismatch(self.name, lines[cells.index(cell)], cell, "is not a boolean, which its field needs")
 

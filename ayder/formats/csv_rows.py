@@ -8,6 +8,10 @@ time. A block is handled column by column, which keeps most loops over cells out
 semicolons, tabs and ``sep=;`` line that Excel writes in locales with a decimal comma.
 
 Blanks around a cell are *padding*, and are removed. Blanks inside its quotes are part of a text, but not of a number.
+
+PostgreSQL writes ``""`` for an empty text and nothing for null, and a schema's field that can hold both keeps them apart. But a
+program that quotes every cell also writes null as ``""``. So if a file quotes even its column names, ``""`` is an empty text
+only in a column that has an empty cell without quotes too.
 """
 
 from __future__ import annotations
@@ -19,13 +23,14 @@ import sys
 from collections import Counter
 from collections.abc import Callable, Generator, Iterator, Mapping, Sequence
 from contextlib import contextmanager
-from itertools import chain, islice, product, repeat
+from functools import partial
+from itertools import chain, filterfalse, islice, product, repeat
 from typing import Final, NamedTuple
 
 import msgspec
 
 from ayder.formats.csv_columns import Column, ColumnReader, Missing
-from ayder.formats.csv_fields import ANY_COLUMN, FieldColumn, FieldKind, field_column
+from ayder.formats.csv_fields import ANY_COLUMN, MAY_BE_EMPTY_TEXT, FieldColumn, FieldKind, field_column
 from ayder.formats.csv_numbers import ClueFinder, Decimals, detect_format
 from ayder.formats.text_encoding import decode_text
 from ayder.model.work_meter import UNMETERED, WorkMeter
@@ -35,6 +40,7 @@ _DELIMITERS: Final = "\t|;,"
 _BLANKS: Final = " \t\u00a0"
 _PADDING_MARK: Final = "\ud800"
 """Marks blanks that are padding unless they are inside quotes. It is a surrogate, which decoded text never has."""
+_MARKED_QUOTES: Final = f'{_PADDING_MARK}""'
 _CELL: Final = "x"
 """Placeholder for a quoted cell while delimiters are counted."""
 _QUOTED: Final = re.compile(r'"(?:[^"]++|"")*+"?')
@@ -51,6 +57,10 @@ _BLOCK_ROWS: Final = 256
 _BLOCK_CELLS: Final = 16_384
 _MAX_WARNINGS: Final = 5
 _encode: Final = msgspec.json.Encoder().encode
+
+
+class _EmptyQuotes(str):
+    """The cell ``""``. It equals any other empty cell."""
 
 
 def delimiter_of(lines: Sequence[bytes]) -> str | None:
@@ -98,28 +108,41 @@ def csv_objects(
     else:
         delimiter = _delimiter(text)
         lines_before = 0
-    source = _Rows(text, delimiter, lines_before, meter)
-    names, blocks = _table(source, max_rows)
     kinds = kinds or {}
+    read_rows = partial(_Rows, text, delimiter, lines_before, meter, finds_empty_quotes=bool(kinds) and '""' in text)
+    source = read_rows()
+    names, blocks = _table(source, max_rows)
+    column_kinds = [kinds.get(name, kinds.get(ANY_COLUMN)) for name in names]
     columns = [
-        field_column(name, kind, missing)
-        if (kind := kinds.get(name, kinds.get(ANY_COLUMN)))
-        else Column(name, is_strict=decimals == "json", drops_markers=missing != "text")
-        for name in names
+        Column(name, is_strict=decimals == "json", drops_markers=missing != "text")
+        if kind is None or kind == "text or other"
+        else field_column(name, kind, missing)
+        for name, kind in zip(names, column_kinds, strict=True)
     ]
-    _settle_columns(columns, blocks, source, decimals)
+    with_bare_empty_cell = _settle_columns(columns, blocks, source, decimals)
     warnings = [warning for column in columns for warning in column.warnings()]
     for warning in warnings[:_MAX_WARNINGS]:
         warn(warning)
     if len(warnings) > _MAX_WARNINGS:
         warn(f"there are {len(warnings) - _MAX_WARNINGS} more warnings like these")
-    _, blocks = _table(_Rows(text, delimiter, lines_before, meter), max_rows)
-    return _objects(blocks, names, list(map(_reader_of, columns)), on_row)
+
+    readers = list(map(_reader_of, columns))
+    if source.finds_empty_quotes:
+        quotes_names = text.lstrip(f"{_BLANKS}{delimiter}\r\n").startswith('"')
+        for position, kind in enumerate(column_kinds):
+            if kind in MAY_BE_EMPTY_TEXT and (not quotes_names or position in with_bare_empty_cell):
+                readers[position] = partial(_with_empty_texts, readers[position])
+    _, blocks = _table(read_rows(), max_rows)
+    return _objects(blocks, names, readers, on_row)
 
 
 def _reader_of(column: Column | FieldColumn) -> ColumnReader:
     read = column.reader()
     return read if column.is_text() else lambda cells: read(_stripped(cells))
+
+
+def _with_empty_texts(read: ColumnReader, cells: Sequence[str]) -> list[object]:
+    return ["" if type(cell) is _EmptyQuotes else value for cell, value in zip(cells, read(cells), strict=True)]
 
 
 def _stripped(cells: Sequence[str]) -> list[str]:
@@ -128,11 +151,18 @@ def _stripped(cells: Sequence[str]) -> list[str]:
 
 def _settle_columns(
     columns: Sequence[Column | FieldColumn], blocks: Iterator[_Block], source: _Rows, decimals: Decimals | None
-) -> None:
-    """Show all rows to the columns, and give them the number format. Raise ``ValueError`` for an ambiguous number or date."""
+) -> set[int]:
+    """Show all rows to the columns, and give them the number format. Raise ``ValueError`` for an ambiguous number or date.
+
+    Return the positions of the columns that have an empty cell without quotes, if ``source`` tells such cells apart.
+    """
     finder = ClueFinder(source.delimiter)
+    with_bare_empty_cell = set()
     for block in blocks:
-        for position, (column, cells) in enumerate(zip(columns, map(_stripped, block.columns), strict=True)):
+        for position, (column, written) in enumerate(zip(columns, block.columns, strict=True)):
+            if source.finds_empty_quotes and str in map(type, filterfalse(None, written)):
+                with_bare_empty_cell.add(position)
+            cells = _stripped(written)
             column.observe(cells, block.lines)
             if decimals is None:
                 finder.observe(position, column.possible_clues(cells), block.lines)
@@ -145,13 +175,14 @@ def _settle_columns(
 
     # Semicolons are the delimiter of locales with a decimal comma, so there only quotes suggest that 2,2 is not a number.
     if source.delimiter == ";" and number_format == "comma" and not source.has_quoted_list:
-        return
+        return with_bare_empty_cell
     for clue in clues:
         if columns[clue.column].may_be_lists():
             raise ValueError(
                 f"line {clue.line}: {columns[clue.column].name!r} is {clue.cell}, which could be a number or a list: pass "
                 f"decimal={number_format} for numbers, or decimal=json to treat such cells as text"
             )
+    return with_bare_empty_cell
 
 
 def _objects(
@@ -181,14 +212,16 @@ class _Rows:
 
     ``csv.reader`` does not say which cells were quoted. So ``_PADDING_MARK`` is put between a blank and the delimiter or line
     break next to it. A cell that then starts or ends with the mark had no quotes, because a quote would have come in between.
+    With ``finds_empty_quotes``, the mark is also put before a ``""`` between delimiters, so that the reader keeps those quotes.
 
     ``csv.reader`` holds the GIL until it has parsed a whole line, so a long line is passed to it in pieces that end after a
     delimiter. If a piece ends inside a quoted cell, the reader continues with the next one. Otherwise it returns the cells so far
     as if they were a row, and ``_rows`` joins these partial rows.
     """
 
-    def __init__(self, text: str, delimiter: str, lines_before: int, meter: WorkMeter) -> None:
+    def __init__(self, text: str, delimiter: str, lines_before: int, meter: WorkMeter, *, finds_empty_quotes: bool) -> None:
         self.delimiter = delimiter
+        self.finds_empty_quotes = finds_empty_quotes
         self.has_quoted_list = False
         """Whether the text so far has a cell such as ``"2,2"``."""
         self.meter = meter
@@ -198,6 +231,8 @@ class _Rows:
         self._blanks = _BLANKS.replace(delimiter, "")
         spaces = " *+" if " " in self._blanks else ""  # the reader itself skips these, unless another blank follows them
         self._before_leading_blanks = re.compile(rf"(?<![^{re.escape(delimiter)}\r\n])(?={spaces}[{self._blanks}])")
+        in_cell = rf"[^{re.escape(delimiter)}\r\n]"
+        self._empty_quotes = re.compile(rf'(?<!{in_cell})({spaces})""(?!{in_cell})')
         self._source = self._chunks(text, delimiter)
         self._reader = csv.reader(chain.from_iterable(self._source), delimiter=delimiter, skipinitialspace=True, strict=True)
 
@@ -236,6 +271,8 @@ class _Rows:
             marked = marked.replace(blank + end, blank + _PADDING_MARK + end)
         if any(blank in chunk for blank in self._blanks.lstrip(" ")):
             marked = self._before_leading_blanks.sub(_PADDING_MARK, marked)
+        if self.finds_empty_quotes:
+            marked = self._empty_quotes.sub(rf"\1{_MARKED_QUOTES}", marked)
         self._has_marks = self._has_marks or len(marked) > len(chunk)
         self.meter.spend(len(marked) - len(chunk))
         return marked
@@ -264,6 +301,8 @@ class _Rows:
 
 
 def _without_padding(cell: str) -> str:
+    if cell == _MARKED_QUOTES:
+        return _EmptyQuotes()
     was_unquoted = _PADDING_MARK in (cell[0], cell[-1])
     text = cell.replace(_PADDING_MARK, "")
     return text.strip(_BLANKS) if was_unquoted else text

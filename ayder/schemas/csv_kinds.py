@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import re
 from collections import defaultdict
-from collections.abc import Container
+from collections.abc import Iterable
 from typing import Any, Final, cast
 
 from ayder.formats.csv_fields import ANY_COLUMN, FieldKind
@@ -19,18 +19,16 @@ _AVRO_TEXT: Final = frozenset({"string", "bytes", "enum", "fixed", "uuid"})
 _AVRO_NUMBERS: Final = frozenset({"int", "long", "float", "double"})
 
 
-def protobuf_kinds(value_type: Any, without_presence: Container[str], *, is_encoded: bool) -> dict[str, FieldKind]:
+def protobuf_kinds(value_type: Any, bytes_fields: Iterable[str], *, is_encoded: bool) -> dict[str, FieldKind]:
     """Return the kinds for a message. The first two arguments are its description by ``versions/field_types.py``.
 
-    That describes an enum as a string. Text fields therefore have a kind only if each row ``is_encoded``, or an enum's number
-    would be stored as a string.
+    That describes an enum as a string. A string's cells are therefore all text only if each row ``is_encoded``, or an enum's
+    number would be stored as a string.
     """
     types = value_type.get("struct", {}) if isinstance(value_type, dict) else {}
-    known: dict[str, FieldKind] = {**_PROTOBUF, "string": "text"} if is_encoded else _PROTOBUF
+    known: dict[str, FieldKind] = {**_PROTOBUF, "string": "text" if is_encoded else "text or other"}
     kinds = {name: known[kind] for name, kind in types.items() if isinstance(kind, str) and kind in known}
-    for name, kind in kinds.items():
-        if name in without_presence and kind != "text":
-            kinds[name] = cast(FieldKind, f"required {kind}")
+    kinds.update(dict.fromkeys(bytes_fields, "bytes"))
     return {_json_name(name): kind for name, kind in kinds.items() if _json_name(name) not in types} | kinds
 
 
@@ -60,7 +58,7 @@ def _branches(schema: Any, known: Definitions) -> list[Any]:
 
 
 def _avro_kind(branches: list[Any]) -> FieldKind | None:
-    """Return the kind of a field with these types, or ``None`` if its cells must decide, as between a number and a string."""
+    """Return the kind of a field with these types, or ``None`` if it has none."""
     names = set[str]()
     for branch in branches:
         logical = logical_type(branch)
@@ -72,11 +70,13 @@ def _avro_kind(branches: list[Any]) -> FieldKind | None:
     if times := names & {"date", "time", "millis", "micros", "nanos"}:
         return cast(FieldKind, times.pop()) if len(times) == 1 else "timestamp"
     if names - {"null"} <= _AVRO_TEXT:
-        return "required text" if "string" in names and "null" not in names else "text"
+        if "string" in names:
+            return "text" if "null" in names else "required text"
+        return "bytes" if names & {"bytes", "fixed"} else "text"
     if names - {"null"} == {"boolean"}:
         return "boolean"
     if names - {"null"} <= {"int", "long"}:
         return "integer"
     if names - {"null"} <= _AVRO_NUMBERS or ("decimal" in names and "string" not in names):
         return "number"
-    return None
+    return "text or other" if "string" in names else None

@@ -1,5 +1,7 @@
 """CSV columns whose fields have a type."""
 
+import csv
+import io
 import json
 import random
 from decimal import Decimal
@@ -68,3 +70,49 @@ def test_nan_is_missing_in_an_integer_field_or_on_request():
 def test_only_a_fraction_of_zeros_that_cannot_be_thousands_is_dropped():
     rows = csv_objects(b"a\n5.0\n5.00\n5.000\n5.50\n", 9, kinds={"a": "integer"})
     assert list(rows) == [b'{"a":5}', b'{"a":5}', b'{"a":5.000}', b'{"a":5.50}']
+
+
+@pytest.mark.parametrize("marker", ["NULL", "NA", "None", "--"])
+def test_a_marker_that_could_be_base64_needs_the_request_to_choose(marker):
+    with pytest.raises(ValueError, match=r"line 3: column 'a': .* missing=null"):
+        read("bytes", ["AP8=", marker])
+    assert read("bytes", ["AP8=", marker], missing="null") == ["AP8=", None]
+    assert read("bytes", ["AP8=", marker], missing="text") == ["AP8=", marker]
+
+
+def test_any_other_marker_in_a_bytes_field_is_null():
+    assert read("bytes", ["-", "\\N", "", "1234"]) == [None, None, None, "1234"]
+
+
+def test_empty_quotes_are_a_text_only_in_a_field_that_can_hold_one():
+    for kind in ("text", "text or other", "bytes"):
+        assert read(kind, ['""', "", '  ""']) == ["", None, ""]
+    assert read("number", ['""', "1"]) == [None, 1]
+    assert read(None, ['""', "a"]) == [None, "a"]
+
+
+def written(rows, delimiter, quotes):
+    """Write rows as PostgreSQL does, with quotes around all but null, or with quotes around everything."""
+
+    def cell(text):
+        if text is None and quotes != "all":
+            return ""
+        output = io.StringIO()
+        csv.writer(output, delimiter=delimiter, quoting=csv.QUOTE_ALL).writerow([text or ""])
+        return text if quotes == "needed" and text.isalnum() else output.getvalue().removesuffix("\r\n")
+
+    return "\r\n".join(delimiter.join(map(cell, row)) for row in rows)
+
+
+@pytest.mark.parametrize("quotes", ["needed", "not null", "all"])
+@pytest.mark.parametrize("delimiter", ",;\t")
+def test_null_and_an_empty_text_stay_apart_if_the_file_keeps_them_apart(quotes, delimiter, monkeypatch):
+    monkeypatch.setattr(csv_rows, "_CHUNK_CHARACTERS", 7)
+    chance = random.Random(1)
+    pieces = ['"', '"', delimiter, delimiter, " ", "\n", "a"]
+    texts = [None, "", *("".join(chance.choices(pieces, k=chance.randint(1, 6))) for _ in range(200))]
+    rows = [[None, "x", None], *([text, "x", chance.choice(texts[:4])] for text in texts)]
+    text = f"sep={delimiter}\n" + written([["a", "b", "c"], *rows], delimiter, quotes)
+    objects = csv_objects(text.encode(), 999, kinds=dict.fromkeys("abc", "text"))
+    expected = [[cell or None for cell in row] for row in rows] if quotes == "all" else rows
+    assert [list(json.loads(row).values()) for row in objects] == expected

@@ -16,7 +16,8 @@ def test_references_aliases_and_unions():
     first = record("A", net=MONEY, tip=["null", "Money"], either=["string", "Money"], due="int")
     first["fields"][0]["aliases"] = ["amount"]
     second = record("B", due={"type": "int", "logicalType": "date"})
-    assert avro_kinds(json.dumps([first, second])) == {"net": "number", "amount": "number", "tip": "number", "due": "date"}
+    numbers = dict.fromkeys(("net", "amount", "tip"), "number")
+    assert avro_kinds(json.dumps([first, second])) == {**numbers, "either": "text or other", "due": "date"}
 
 
 def test_every_column_of_a_map_has_the_type_of_its_values():

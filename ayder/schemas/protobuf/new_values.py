@@ -1,8 +1,9 @@
 """Refuses the JSON that Google's parser accepts but changes.
 
-The parser drops every character that is not Base64 from ``bytes``, takes ``1.5`` or ``true`` for the enum value 1, and lets the
-second name of a field overwrite the first. Only new values are checked, so that stored ones stay readable. The parser has
-accepted a value before it is checked here. See Protocol Buffers, "ProtoJSON Format".
+The parser drops every character that is not Base64 from ``bytes``, takes ``1.5`` or ``true`` for the enum value 1, lets the
+second name of a field overwrite the first, turns null into 0 or false, and rounds the integers in a ``Struct``. Only new values
+are checked, so that stored ones stay readable. The parser has accepted a value before it is checked here. See Protocol Buffers,
+"ProtoJSON Format".
 """
 
 from __future__ import annotations
@@ -30,6 +31,8 @@ _TEXT_FORMS: Final = {
     f"{WELL_KNOWN}Duration": (re.compile(r"-?[0-9]+(\.[0-9]{1,9})?s"), "1.5s"),
 }
 _NOT_FINITE: Final = ("NaN", "Infinity", "-Infinity")
+_WITH_EMPTY_VALUE: Final = (FieldDescriptor.CPPTYPE_STRING, FieldDescriptor.CPPTYPE_ENUM)
+"""The types whose zero itself means that there is no value. That of an enum does by Protobuf's convention."""
 _MAX_SHOWN_CHARACTERS: Final = 100
 
 
@@ -46,8 +49,22 @@ def check_message(message_type: Any, value: Any, path: str = "$") -> None:
         packed_type = message_type.file.pool.FindMessageTypeByName(value["@type"].rpartition("/")[2])
         has_own_form = packed_type.full_name in WRAPPERS or packed_type.full_name in AS_JSON
         check_message(packed_type, value["value"] if has_own_form else value, path)
-    elif name not in AS_JSON:
+    elif name in AS_JSON:
+        _check_json(value, path)
+    else:
         _check_fields(message_type, value, path)
+
+
+def _check_json(value: Any, path: str) -> None:
+    if isinstance(value, dict):
+        for key, item in value.items():
+            _check_json(item, f"{path}.{key[:_MAX_SHOWN_CHARACTERS]}")
+    elif isinstance(value, list):
+        for index, item in enumerate(value):
+            _check_json(item, f"{path}[{index}]")
+    # JavaScript and Go write a large double as its shortest digits, followed by zeros.
+    elif isinstance(value, int) and float(value) != value and Decimal(repr(float(value))) != value:
+        raise Undecodable("a Struct stores numbers as doubles, which would round this integer; send it as a string", path)
 
 
 def _check_fields(message_type: Any, value: Any, path: str) -> None:
@@ -65,6 +82,8 @@ def _check_fields(message_type: Any, value: Any, path: str) -> None:
             raise Undecodable(f"{other!r} and {name!r} are names of one field; give only one", path)
         if content is not None:
             _check_field(field, content, f"{path}.{name}")
+        elif not (field.has_presence or field.is_repeated or field.cpp_type in _WITH_EMPTY_VALUE):
+            raise Undecodable("null would be read as 0 or false; give a value, or declare the field optional", f"{path}.{name}")
 
 
 def _extension(message_type: Any, name: str) -> Any:

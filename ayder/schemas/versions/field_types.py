@@ -47,10 +47,14 @@ def type_of(content: SchemaContent) -> FieldType:
     return walk.message(root, enclosing=())
 
 
-def fields_without_presence(content: SchemaContent) -> list[str]:
-    """Return the top-level scalars of a Protobuf message that cannot be absent, so that null is stored as 0, false or ""."""
+def bytes_fields(content: SchemaContent) -> list[str]:
+    """Return the top-level fields of a Protobuf message that hold bytes, which ``type_of`` describes as strings."""
     root = root_message(content.compiled, content.message) if content.type == "proto" else None
-    return [] if root is None else [field.name for field in root.fields if not (field.has_presence or field.is_repeated)]
+    return [] if root is None else [field.name for field in root.fields if _holds_bytes(field) and not field.is_repeated]
+
+
+def _holds_bytes(field: Any) -> bool:
+    return field.type == field.TYPE_BYTES or getattr(field.message_type, "full_name", "") == f"{WELL_KNOWN}BytesValue"
 
 
 def split_container(field_type: dict[str, Any]) -> tuple[str, Any]:

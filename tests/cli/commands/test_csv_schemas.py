@@ -102,6 +102,8 @@ def test_digits_stay_text_in_an_avro_string(cli, client, path):
 WRITTEN = {
     "pandas' integers": ([["null", "long"], "optional int32"], ["5.0", "", "-70.0"], [5, None, -70]),
     "pandas' integers with a decimal comma": ([["null", "int"], "optional int32"], ['"5,0"', '""'], [5, None]),
+    "PostgreSQL's texts": ([["null", "string"], "optional string"], ["a", '""', ""], ["a", "", None]),
+    "PostgreSQL's bytes in Base64": ([["null", "bytes"], "optional bytes"], ["1234", '""', ""], ["1234", "", None]),
     "R's integers": ([["null", "long"], "optional int32"], ["5", "NA"], [5, None]),
     "pandas' booleans": ([["null", "boolean"], "optional bool"], ["True", "", "False"], [True, None, False]),
     "PostgreSQL's booleans": ([["null", "boolean"], "optional bool"], ["t", "", "f"], [True, None, False]),
@@ -142,6 +144,14 @@ def test_nothing_else_is_guessed(cli, client, path, field_type, cell):
     values, error = load(cli, client, path, field_type, [cell])
     assert values == []
     assert error
+
+
+@pytest.mark.parametrize("path", PATHS)
+@pytest.mark.parametrize("field_type", [["null", "bytes"], "optional bytes"], ids=["avro", "protobuf"])
+def test_null_is_not_taken_for_base64(cli, client, path, field_type):
+    values, error = load(cli, client, path, field_type, ["AP8=", "NULL"])
+    assert values == []
+    assert "missing=null" in error
 
 
 def test_the_number_of_a_protobuf_enum_is_not_stored_as_a_string(cli, client):

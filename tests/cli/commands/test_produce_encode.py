@@ -60,6 +60,13 @@ def test_mistakes_store_nothing(cli, client):
     assert "no schema" in cli("produce", "unencoded", "--encode", VALUE).err
 
 
+def test_a_named_branch_is_not_taken_for_a_map(cli, client):
+    union = ["string", {"type": "map", "values": "string"}]
+    topic = binary_topic(cli, client, "avro", AVRO | {"fields": [{"name": "x", "type": union}]})
+    assert cli("produce", topic.name, "--encode", '{"x":{"string":"a"}}').code != 0
+    assert cli("produce", topic.name, "--encode", '{"x":{"map":{"string":"a"}}}').code == 0
+
+
 def test_rounding_is_reported_once(cli, client):
     topic = binary_topic(cli, client, "avro", AVRO | {"fields": [{"name": "x", "type": "float"}]})
     assert cli("produce", topic.name, "--encode", *['{"x":0.123456789}'] * 2).err.count("more digits") == 1

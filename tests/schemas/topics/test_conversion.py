@@ -149,6 +149,46 @@ def test_rounding_gets_a_warning(encoding, kind, number, is_rounded):
     assert bool(converter.warnings) == is_rounded
 
 
+def test_rounding_in_a_named_branch_gets_a_warning():
+    converter = converter_for(["null", "float"], conversion.REQUEST_BODY)
+    converter.convert(b'{"v":{"float":16777217}}')
+    assert converter.warnings == ["$.v: a number has more digits than its floating-point field stores"]
+
+
+ITEM = """syntax = "proto3"; import "google/protobuf/struct.proto";
+    message M { float unit_price = 1; bool paid = 2; optional int32 count = 3; string note = 4; repeated int32 sizes = 5;
+    M part = 6; google.protobuf.Struct extra = 7; }"""
+
+
+async def create_items(client, encoding):
+    await register(client, "s", ITEM, kind="proto")
+    await client.post("/broker/topics", {"name": "out", "schema": {"name": "s", "encoding": encoding}})
+
+
+@pytest.mark.parametrize("encoding", ["json", "binary"])
+async def test_rounding_gets_a_warning_in_every_spelling_of_protobuf(encoding):
+    async with running() as client:
+        await create_items(client, encoding)
+        for name, number in product(("unit_price", "unitPrice"), (16777217, "16777217", 1e-60)):
+            assert "warnings" in await client.post("/broker/topics/out/encode", {name: number}), (name, number)
+        assert "warnings" not in await client.post("/broker/topics/out/encode", {"unitPrice": 16777216, "note": "16777217"})
+
+
+@pytest.mark.parametrize(("encoding", "action"), [("json", "produce"), ("json", "encode"), ("binary", "encode")])
+async def test_protobuf_refuses_null_that_would_be_zero_and_an_integer_that_a_struct_would_round(encoding, action):
+    refused = {
+        "$.paid": {"paid": None},
+        "$.part.unitPrice": {"part": {"unitPrice": None}},
+        "$.extra.ids[1]": {"extra": {"ids": [1, 2**53 + 1]}},
+    }
+    kept = {**dict.fromkeys(("count", "note", "sizes", "part")), "extra": {"a": [2**60, 123456789012345680000, None]}}
+    async with running() as client:
+        await create_items(client, encoding)
+        for path, value in refused.items():
+            assert (await client.post(f"/broker/topics/out/{action}", value, ok=422))["path"] == path
+        await client.post(f"/broker/topics/out/{action}", kept)
+
+
 async def create_output(client):
     await register(client, "s", record(("price", MONEY)))
     await client.post("/broker/topics", {"name": "out", "partitions": 1, "schema": {"name": "s"}})

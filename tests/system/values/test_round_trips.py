@@ -192,12 +192,8 @@ def by_continuous_query(topic, texts, is_typed):
 
 
 def by_pipeline(topic, texts, is_typed):
-    required = {"paid": '"1970-01-01T00:00:00Z"', "blob": '""', "serial": "0"}  # SQL would make the missing ones null
-    if topic.language == "avro":
-        required["price"] = '"0.00"'
     for group in in_groups(texts):
-        missing = [[f'"{name}":{value},' for name, value in required.items() if f'"{name}"' not in text] for text in group]
-        name = new_source(topic, ["".join(["{", *added, text[1:]]) for added, text in zip(missing, group, strict=True)], is_typed)
+        name = new_source(topic, group, is_typed)
         with contextlib.suppress(Invalid):
             topic.client.sql_into(f"select * from {name}", into=topic.name, group=name, dead_letter="dead", follow=False)
 

@@ -23,12 +23,14 @@ from __future__ import annotations
 
 import re
 from collections import defaultdict
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable, Iterator, Sequence
+from contextlib import suppress
 from typing import Any, Final, NamedTuple
 
 import msgspec
 
 from ayder.client.sql.column_types import Fields
+from ayder.client.sql.inexact_values import Row
 from ayder.client.sql.pipeline.lineage import Lineage
 from ayder.client.sql.syntax import Node, arguments_of, nodes, text_of_constant
 from ayder.client.sql.value_types import REJECTED, ValueType
@@ -39,6 +41,7 @@ _CHANGES_STRUCT: Final = ("struct_insert", "struct_update")
 _NULL_IN_TEXT: Final = re.compile(r"""["']([^"']*)(?:":null|': NULL)""")
 """Matches a null field of a struct that has become JSON text, or has been cast to ``VARCHAR``."""
 _decode = msgspec.json.Decoder(float_hook=msgspec.Raw).decode
+_decode_fields = msgspec.json.Decoder(dict[str, msgspec.Raw]).decode
 _encode = msgspec.json.Encoder().encode
 
 
@@ -46,6 +49,17 @@ class _Original(NamedTuple):
     value: _Object
     struct_fields: _Names
     """The fields that the object has in SQL, including the added ones."""
+
+
+def omit_missing_fields(copies: Iterable[Row], values: Sequence[bytes]) -> None:
+    """Remove the top-level nulls that SQL has added to copies of these values, so that a schema's defaults apply."""
+    for row in copies:
+        if b":null" not in row.value:
+            continue
+        with suppress(*REJECTED):  # it has a number that JSON lacks, so the schema refuses it anyway
+            fields = _decode_fields(row.value)
+            original = _decode_fields(values[row.record])
+            row.value = _encode({name: value for name, value in fields.items() if name in original or bytes(value) != b"null"})
 
 
 class AddedNulls:
