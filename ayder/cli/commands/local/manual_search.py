@@ -2,7 +2,7 @@
 
 A query is a list of keywords, or a question. It finds the sections with any of its words, because the answer seldom repeats them
 all. A section ranks higher the more of them it has, above all in its heading and its first paragraph, which say what it is about.
-A word also matches the terms that the glossary's table of synonyms gives for it.
+The rest of its page counts a little too. A word also matches the terms that the glossary's table of synonyms gives for it.
 """
 
 from __future__ import annotations
@@ -26,21 +26,28 @@ _SCHEMA: Final = (
 _SYNONYMS: Final = ("reference/glossary", "Synonyms")
 """The page and heading of the table of synonyms."""
 _STOP_WORD: Final = re.compile(
-    "a|about|am|an|and|another|any|are|as|at|avoid|be|between|by|can|can t|could|did|do|does|doesn t|don t|enable|for|from|"
-    "get|handle|happens?|has|have|how|i|i m|if|in|into|is|isn t|it|its|like|make|me|my|need|of|on|or|our|possible|set up|should|"
-    "so|some|something|supports?|that|the|their|them|there|this|to|use|using|want|was|way|we|what|when|where|which|who|why|"
-    "will|with|without|won t|would|you|your"
+    "a|about|after|against|am|an|and|another|any|are|as|at|avoid|be|been|before|between|but|by|can|can t|could|did|do|does|"
+    "doesn t|don t|during|each|enable|for|from|get|handle|happens?|has|have|how|i|i m|if|in|into|is|isn t|it|its|just|like|"
+    "make|many|me|much|my|need|of|on|or|our|possible|set up|should|so|some|something|supports?|than|that|the|their|them|then|"
+    "there|they|this|to|use|using|via|want|was|way|we|were|what|when|where|which|while|who|why|will|with|without|won t|would|"
+    "you|your"
 )
 """Words that make a query a question, and say nothing about its subject. They are spelled as ``_words`` returns them."""
 _HEADING_WEIGHT: Final = 0.5
 """How much more a word counts in a section's heading, and again in its page's title."""
 _PHRASE_WEIGHT: Final = 0.5
 """The weight of finding words in a row, in addition to finding each of them."""
+_GAPS: Final = (" ", " a ", " the ")
+"""What may stand between two words in a row. A query has lost its articles, but the manual has not."""
+_SAME_PAGE_WEIGHT: Final = 0.15
+"""The weight of a word's best score anywhere on a section's page."""
 _PAGE_WEIGHTS: Final = {
+    "guides/migrating": 0.6,
     "getting-started/": 1.2,
     "guides/": 1.2,
     "operations/": 1.1,
     "reference/c-implementation": 0.6,
+    "examples": 0.7,
     "index": 0.4,
 }
 """Factors for the scores of pages, by the first matching prefix. They favour the pages that teach the current release."""
@@ -82,20 +89,20 @@ def search(pages: Mapping[str, str], query: str) -> list[Match]:
         is_question = keywords != words
 
         terms = _terms(keywords, _synonyms(pages))
-        phrases = [[" ".join(pair) for pair in product(first, second)] for first, second in pairwise(terms)]
+        phrases = [["".join(parts) for parts in product(first, _GAPS, second)] for first, second in pairwise(terms)]
         if is_question:
             phrases.append([" ".join(words)])  # it may be a name after all, such as "kv get"
 
-        scores = _scores(index, terms, phrases)
-        rows = _matches(index, " OR ".join(map(_any_of, terms)))
+        matches = _matches(index, " OR ".join(map(_any_of, terms)))
+        scores = _scores(index, terms, phrases, matches)
         named = Counter[int]() if is_question else _named_sections(index, keywords)
 
-    def rank(row: tuple[int, Match]) -> tuple[bool, int, float]:
-        section, match = row
-        weight = next((weight for prefix, weight in _PAGE_WEIGHTS.items() if match.page.startswith(prefix)), 1)
-        return match.page.startswith(_LISTED_LAST), -named[section], -weight * scores[section]
+    def rank(section: int) -> tuple[bool, int, float]:
+        page = matches[section].page
+        weight = next((weight for prefix, weight in _PAGE_WEIGHTS.items() if page.startswith(prefix)), 1)
+        return page.startswith(_LISTED_LAST), -named[section], -weight * scores[section]
 
-    return [match for _, match in sorted(rows, key=rank)]
+    return [matches[section] for section in sorted(matches, key=rank)]
 
 
 def _words(query: str) -> list[str]:
@@ -175,18 +182,32 @@ def _named_sections(index: Connection, keywords: list[str]) -> Counter[int]:
     return Counter({section: 2 if section in in_title else 1 for section in named})
 
 
-def _scores(index: Connection, terms: Sequence[_Term], phrases: Sequence[_Term]) -> dict[int, float]:
-    """Return each section's score by row id: the sum for its terms and phrases, scaled by the share of the terms that it has."""
+def _scores(
+    index: Connection, terms: Sequence[_Term], phrases: Sequence[_Term], matches: Mapping[int, Match]
+) -> dict[int, float]:
+    """Return each match's score by row id.
+
+    That is the sum for its terms and phrases, scaled by the share of the terms that it has, plus a part of its page's score.
+    """
     totals: defaultdict[int, float] = defaultdict(float)
+    page_totals: defaultdict[str, float] = defaultdict(float)
     terms_found: Counter[int] = Counter()
     for term in terms:
+        best_on_page: defaultdict[str, float] = defaultdict(float)
         for section, score in _term_scores(index, term).items():
             totals[section] += score
             terms_found[section] += 1
+            page = matches[section].page
+            best_on_page[page] = max(score, best_on_page[page])
+        for page, score in best_on_page.items():
+            page_totals[page] += score
     for phrase in phrases:
         for section, score in _term_scores(index, phrase).items():
             totals[section] += _PHRASE_WEIGHT * score
-    return {section: total * terms_found[section] / len(terms) for section, total in totals.items()}
+    return {
+        section: totals[section] * terms_found[section] / len(terms) + _SAME_PAGE_WEIGHT * page_totals[match.page]
+        for section, match in matches.items()
+    }
 
 
 def _term_scores(index: Connection, term: _Term) -> dict[int, float]:
@@ -217,9 +238,9 @@ def _bm25(index: Connection, expression: str) -> dict[int, float]:
     return dict(index.execute("SELECT rowid, -bm25(sections, 0, 4, 8, 1, 3) FROM sections(?)", [expression]))
 
 
-def _matches(index: Connection, expression: str) -> list[tuple[int, Match]]:
+def _matches(index: Connection, expression: str) -> dict[int, Match]:
     rows = index.execute("SELECT rowid, page, heading, highlight(sections, 3, ?, '') FROM sections(?)", [_MARK, expression])
-    return [(section, Match(page, heading, _context(body))) for section, page, heading, body in rows]
+    return {section: Match(page, heading, _context(body)) for section, page, heading, body in rows}
 
 
 def _sections(text: str) -> Iterator[tuple[str, str, str, str]]:
