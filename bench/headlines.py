@@ -8,6 +8,7 @@ from typing import NamedTuple
 from bench.page import REGION, table
 
 DEFAULT, SYNCED = "NATS, default", "NATS, `sync_interval: always`"
+LIVE_JOB = "Median delivery of a live job"
 NOT_MEASURED = "not measured"
 
 
@@ -57,10 +58,8 @@ def tables(page_text: str) -> dict[str, str]:
         ("A Python worker's backlog", *figures.worker("Python's `run`, one at a time")),
         ("The same with an async worker", *figures.worker("`run` of `AsyncClient`, eight at once")),
         ("A JavaScript worker's backlog", *figures.worker("JavaScript's `work`, one at a time")),
-        (
-            "Median time until a waiting worker has a job (lower is better)",
-            *figures.call("Median delivery of a live job, at 100/s", 1),
-        ),
+        ("Median delivery of a job, at 20 a second (lower is better)", *figures.call(f"{LIVE_JOB}, at 20/s", 1)),
+        ("The same at 100 a second", *figures.call(f"{LIVE_JOB}, at 100/s", 1)),
         ("Pause in writes when the leader's process is killed", failover, "", ""),
     ]
     fixed = figures.row("target_rate", "Durable, at a fixed rate")
