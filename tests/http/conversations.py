@@ -23,7 +23,7 @@ ORIGIN = "https://app.example"
 FLAGS = {"storage.log": "memory", "http.port": "0", "http.cors_origins": f'["{ORIGIN}"]'}
 VARYING = re.compile(
     rb"(?i)(?<=date: )[^\r]+|(?<=reset: )\d+|(?<=after: )\d+|(?<=dur=)[\d.]+|(?<=_us\":)\d+|(?<=_ms\":)\d+|(?<=length: )\d+"
-    rb"|(?<=_after\":)\d+|(?<=topic-id: )\w+"
+    rb"|(?<=_after\":)\d+|(?<=topic-id: )\w+|(?<=instance: )[^\r]+"
 )
 Act = Callable[[Client, HttpServer], Awaitable[object]]
 
