@@ -130,7 +130,7 @@ def test_a_value_has_the_deepest_nesting(client, topic):
 def test_a_record_has_the_longest_delay(client, ayder, topic):
     client.send(topic, "v", delay=TEN_YEARS_S)
     assert receive(ayder, topic) == []
-    assert ayder.queue(topic, GROUP).info()["delayed"] == 1
+    wait_for(lambda: ayder.queue(topic, GROUP).info()["delayed"] == 1)  # the response waits only briefly for that commit
 
 
 def test_a_topic_has_the_most_partitions(client, ayder, topic):

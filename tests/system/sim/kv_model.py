@@ -64,8 +64,8 @@ class KeyModel:
                 self._write(entry, tag, position, length)
             elif tag == KV_ONCE:
                 once = _decode(entry.payload, position, length)
-                if once.identity not in self.retries:
-                    self.retries[once.identity] = entry.index
+                if once.use.identity not in self.retries:
+                    self.retries[once.use.identity] = entry.index
                     self._write(entry, once.tag, once.position, once.length)
             elif tag == KV_EXPIRE:
                 for key, version in decode_expire(entry.payload, position, length):
