@@ -85,7 +85,7 @@ async def test_reclaiming_after_trims_obeys_the_bound(tmp_path, written):
     async with node_in(tmp_path) as client:
         await begin(client, written)
         cleaner, largest_log = client.node.cleaner, 0
-        await client.post("/broker/retention", {"topic": "t", "max_bytes": 1})
+        await client.post("/broker/retention", {"topic": "t", "max_bytes": len(VALUE)})
         for _ in range(64):
             await fill_segments(client, 1)
             await cleaner.retention.enforce()
