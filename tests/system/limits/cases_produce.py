@@ -51,10 +51,11 @@ def record_in_a_partition(api, partition, storage):
     return Request(f"/broker/topics/{api.shared_topic(1024, storage=storage)}/produce?partition={partition}", b"v")
 
 
-@case(PRODUCE, body_limit=PRODUCE_BODY, line=Range(4 * KIB, 100), head=Range(16 * KIB, 8 * KIB), headers=Range(64, 4))
+@case(PRODUCE, body_limit=PRODUCE_BODY, line=Range(8 * KIB, 100), head=Range(16 * KIB, 12 * KIB), headers=Range(64, 4))
 def record_with_a_long_head(api, line, head, headers):
     target = f"/broker/topics/{api.shared_topic()}/produce?key="
-    target += "k" * (line - len(f"POST {target} HTTP/1.1"))
+    escaped, plain = divmod(line - len(f"POST {target} HTTP/1.1"), 3)  # a key has a lower limit than the line
+    target += "%6b" * escaped + "k" * plain
     own = {f"Ayder-Header-{at}": "" for at in range(headers - len(all_headers(b"", {})))}
     used = line + 4 + sum(len(f"{name}: {value}\r\n") for name, value in all_headers(b"", own).items())
     own["Ayder-Header-0"] = "\xe9" * (head - used)  # Latin-1, which doubles in UTF-8
