@@ -179,6 +179,14 @@ def test_undecodable_records_are_reported(ayder, caplog):
     assert rows(ayder, "select _value from sql_bad where n is null") == [("oops",), ("[1]",)]
 
 
+def test_only_a_field_that_is_read_gets_a_warning_of_rounding(ayder, caplog):
+    ayder.topic("sql_long").send_batch([b'{"n":0.123456789012345678}'])
+    assert rows(ayder, "select _value from sql_long") == [('{"n":0.123456789012345678}',)]
+    assert "SQL rounds" not in caplog.text
+    rows(ayder, "select n, _value from sql_long")
+    assert "SQL rounds" in caplog.text
+
+
 def test_lines_that_are_json_only_together_are_rejected():
     inference = TypeInference({"struct": {"n": "int64"}}, {"n"})
     assert len(inference.decode_lines(b'{"n":1}\n{"n":1,"other":2}', 2)) == 2
