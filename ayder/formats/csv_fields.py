@@ -26,14 +26,16 @@ from ayder.formats.csv_columns import MARKERS, MAX_QUOTED_CHARACTERS, ColumnRead
 from ayder.formats.csv_numbers import DECIMALS, MAY_BE_NUMBER, PLAIN_FRACTION, PLAIN_INTEGER, Decimals, formal, number_reader
 
 FieldKind = Literal[
-    "text", "required text", "text or other", "bytes", "number", "integer", "boolean",
+    "text", "optional text", "required text", "text or other", "bytes", "number", "integer", "boolean",
     "date", "time", "timestamp", "millis", "micros", "nanos",
 ]  # fmt: skip
 """The types that decide how a cell is read. The last three are timestamps that are stored as integers of that unit.
 
-Required text cannot hold null, so its empty cell is ``""``. Between text or another type, the column's cells decide.
+An empty cell is null in a text, such as an enum's symbol, and ``""`` in a required text. An optional text can be either. Between
+text or another type, the column's cells decide.
 """
-MAY_BE_EMPTY_TEXT: Final = ("text", "text or other", "bytes")
+_TEXTS: Final = ("text", "optional text", "required text")
+MAY_BE_EMPTY_TEXT: Final = frozenset({"optional text", "text or other", "bytes"})
 """The kinds that can hold both null and an empty text."""
 ANY_COLUMN: Final = ""
 """The name under which the kind of every column is given, if the schema is a map."""
@@ -60,7 +62,7 @@ class FieldMismatch(ValueError):
 
 
 def field_column(name: str, kind: FieldKind, missing: Missing | None) -> FieldColumn:
-    if kind in ("text", "required text"):
+    if kind in _TEXTS:
         return FieldColumn(name, kind, missing)
     classes = {"bytes": _BytesColumn, "number": _NumberColumn, "integer": _NumberColumn, "boolean": _BooleanColumn}
     return classes.get(kind, _TimeColumn)(name, kind, missing)
@@ -80,7 +82,7 @@ class FieldColumn:
         return not cell or (self._missing != "text" and cell.lower() in MARKERS)
 
     def is_text(self) -> bool:
-        return self._kind in ("text", "required text")
+        return self._kind in _TEXTS
 
     def observe(self, cells: Sequence[str], lines: Sequence[int]) -> None:
         """Look at the next cells. ``lines`` has the line number of each. May raise ``FieldMismatch``."""

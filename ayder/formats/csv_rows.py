@@ -10,8 +10,8 @@ semicolons, tabs and ``sep=;`` line that Excel writes in locales with a decimal 
 Blanks around a cell are *padding*, and are removed. Blanks inside its quotes are part of a text, but not of a number.
 
 PostgreSQL writes ``""`` for an empty text and nothing for null, and a schema's field that can hold both keeps them apart. But a
-program that quotes every cell also writes null as ``""``. So if a file quotes even its column names, ``""`` is an empty text
-only in a column that has an empty cell without quotes too.
+program that quotes every cell also writes null as ``""``. So in a file that quotes even its column names, that cell is
+ambiguous, and is rejected unless the request says which it is.
 """
 
 from __future__ import annotations
@@ -21,16 +21,16 @@ import io
 import re
 import sys
 from collections import Counter
-from collections.abc import Callable, Generator, Iterator, Mapping, Sequence
+from collections.abc import Callable, Container, Generator, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from functools import partial
-from itertools import chain, filterfalse, islice, product, repeat
+from itertools import chain, islice, product, repeat
 from typing import Final, NamedTuple
 
 import msgspec
 
 from ayder.formats.csv_columns import Column, ColumnReader, Missing
-from ayder.formats.csv_fields import ANY_COLUMN, MAY_BE_EMPTY_TEXT, FieldColumn, FieldKind, field_column
+from ayder.formats.csv_fields import ANY_COLUMN, MAY_BE_EMPTY_TEXT, FieldColumn, FieldKind, FieldMismatch, field_column
 from ayder.formats.csv_numbers import ClueFinder, Decimals, detect_format
 from ayder.formats.text_encoding import decode_text
 from ayder.model.work_meter import UNMETERED, WorkMeter
@@ -109,7 +109,8 @@ def csv_objects(
         delimiter = _delimiter(text)
         lines_before = 0
     kinds = kinds or {}
-    read_rows = partial(_Rows, text, delimiter, lines_before, meter, finds_empty_quotes=bool(kinds) and '""' in text)
+    has_empty_texts = missing != "null" and not MAY_BE_EMPTY_TEXT.isdisjoint(kinds.values()) and '""' in text
+    read_rows = partial(_Rows, text, delimiter, lines_before, meter, finds_empty_quotes=has_empty_texts)
     source = read_rows()
     names, blocks = _table(source, max_rows)
     column_kinds = [kinds.get(name, kinds.get(ANY_COLUMN)) for name in names]
@@ -119,7 +120,9 @@ def csv_objects(
         else field_column(name, kind, missing)
         for name, kind in zip(names, column_kinds, strict=True)
     ]
-    with_bare_empty_cell = _settle_columns(columns, blocks, source, decimals)
+    text_positions = [position for position, kind in enumerate(column_kinds) if has_empty_texts and kind in MAY_BE_EMPTY_TEXT]
+    quotes_names = has_empty_texts and text.lstrip(f"{_BLANKS}{delimiter}\r\n").startswith('"')
+    _settle_columns(columns, blocks, source, decimals, frozenset(text_positions if quotes_names and missing is None else ()))
     warnings = [warning for column in columns for warning in column.warnings()]
     for warning in warnings[:_MAX_WARNINGS]:
         warn(warning)
@@ -127,11 +130,8 @@ def csv_objects(
         warn(f"there are {len(warnings) - _MAX_WARNINGS} more warnings like these")
 
     readers = list(map(_reader_of, columns))
-    if source.finds_empty_quotes:
-        quotes_names = text.lstrip(f"{_BLANKS}{delimiter}\r\n").startswith('"')
-        for position, kind in enumerate(column_kinds):
-            if kind in MAY_BE_EMPTY_TEXT and (not quotes_names or position in with_bare_empty_cell):
-                readers[position] = partial(_with_empty_texts, readers[position])
+    for position in text_positions:
+        readers[position] = partial(_with_empty_texts, readers[position])
     _, blocks = _table(read_rows(), max_rows)
     return _objects(blocks, names, readers, on_row)
 
@@ -150,18 +150,19 @@ def _stripped(cells: Sequence[str]) -> list[str]:
 
 
 def _settle_columns(
-    columns: Sequence[Column | FieldColumn], blocks: Iterator[_Block], source: _Rows, decimals: Decimals | None
-) -> set[int]:
-    """Show all rows to the columns, and give them the number format. Raise ``ValueError`` for an ambiguous number or date.
-
-    Return the positions of the columns that have an empty cell without quotes, if ``source`` tells such cells apart.
-    """
+    columns: Sequence[Column | FieldColumn],
+    blocks: Iterator[_Block],
+    source: _Rows,
+    decimals: Decimals | None,
+    rejecting_empty_quotes: Container[int],
+) -> None:
+    """Show all rows to the columns, and give them the number format. Raise ``ValueError`` for an ambiguous cell."""
     finder = ClueFinder(source.delimiter)
-    with_bare_empty_cell = set()
     for block in blocks:
         for position, (column, written) in enumerate(zip(columns, block.columns, strict=True)):
-            if source.finds_empty_quotes and str in map(type, filterfalse(None, written)):
-                with_bare_empty_cell.add(position)
+            if position in rejecting_empty_quotes and _EmptyQuotes in (types := list(map(type, written))):
+                problem = "could be missing or an empty text: pass missing=null for the first, or missing=text for the second"
+                raise FieldMismatch(column.name, block.lines[types.index(_EmptyQuotes)], '""', problem)
             cells = _stripped(written)
             column.observe(cells, block.lines)
             if decimals is None:
@@ -175,14 +176,13 @@ def _settle_columns(
 
     # Semicolons are the delimiter of locales with a decimal comma, so there only quotes suggest that 2,2 is not a number.
     if source.delimiter == ";" and number_format == "comma" and not source.has_quoted_list:
-        return with_bare_empty_cell
+        return
     for clue in clues:
         if columns[clue.column].may_be_lists():
             raise ValueError(
                 f"line {clue.line}: {columns[clue.column].name!r} is {clue.cell}, which could be a number or a list: pass "
                 f"decimal={number_format} for numbers, or decimal=json to treat such cells as text"
             )
-    return with_bare_empty_cell
 
 
 def _objects(

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import re
 from collections import defaultdict
-from collections.abc import Iterable
+from collections.abc import Mapping
 from typing import Any, Final, cast
 
 from ayder.formats.csv_fields import ANY_COLUMN, FieldKind
@@ -19,16 +19,16 @@ _AVRO_TEXT: Final = frozenset({"string", "bytes", "enum", "fixed", "uuid"})
 _AVRO_NUMBERS: Final = frozenset({"int", "long", "float", "double"})
 
 
-def protobuf_kinds(value_type: Any, bytes_fields: Iterable[str], *, is_encoded: bool) -> dict[str, FieldKind]:
+def protobuf_kinds(value_type: Any, text_fields: Mapping[str, FieldKind], *, is_encoded: bool) -> dict[str, FieldKind]:
     """Return the kinds for a message. The first two arguments are its description by ``versions/field_types.py``.
 
-    That describes an enum as a string. A string's cells are therefore all text only if each row ``is_encoded``, or an enum's
-    number would be stored as a string.
+    That describes an enum as a string. The cells of a string that is not among the ``text_fields`` are therefore all text only
+    if each row ``is_encoded``, or an enum's number would be stored as a string.
     """
     types = value_type.get("struct", {}) if isinstance(value_type, dict) else {}
-    known: dict[str, FieldKind] = {**_PROTOBUF, "string": "text" if is_encoded else "text or other"}
+    known: dict[str, FieldKind] = {**_PROTOBUF, "string": "text"} if is_encoded else _PROTOBUF
     kinds = {name: known[kind] for name, kind in types.items() if isinstance(kind, str) and kind in known}
-    kinds.update(dict.fromkeys(bytes_fields, "bytes"))
+    kinds.update(text_fields)
     return {_json_name(name): kind for name, kind in kinds.items() if _json_name(name) not in types} | kinds
 
 
@@ -71,7 +71,7 @@ def _avro_kind(branches: list[Any]) -> FieldKind | None:
         return cast(FieldKind, times.pop()) if len(times) == 1 else "timestamp"
     if names - {"null"} <= _AVRO_TEXT:
         if "string" in names:
-            return "text" if "null" in names else "required text"
+            return "optional text" if "null" in names else "required text"
         return "bytes" if names & {"bytes", "fixed"} else "text"
     if names - {"null"} == {"boolean"}:
         return "boolean"

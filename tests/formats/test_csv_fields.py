@@ -85,8 +85,10 @@ def test_any_other_marker_in_a_bytes_field_is_null():
 
 
 def test_empty_quotes_are_a_text_only_in_a_field_that_can_hold_one():
-    for kind in ("text", "text or other", "bytes"):
+    for kind in ("optional text", "text or other", "bytes"):
         assert read(kind, ['""', "", '  ""']) == ["", None, ""]
+        assert read(kind, ['""', ""], missing="null") == [None, None]
+    assert read("text", ['""', "a"]) == [None, "a"]
     assert read("number", ['""', "1"]) == [None, 1]
     assert read(None, ['""', "a"]) == [None, "a"]
 
@@ -113,6 +115,15 @@ def test_null_and_an_empty_text_stay_apart_if_the_file_keeps_them_apart(quotes, 
     texts = [None, "", *("".join(chance.choices(pieces, k=chance.randint(1, 6))) for _ in range(200))]
     rows = [[None, "x", None], *([text, "x", chance.choice(texts[:4])] for text in texts)]
     text = f"sep={delimiter}\n" + written([["a", "b", "c"], *rows], delimiter, quotes)
-    objects = csv_objects(text.encode(), 999, kinds=dict.fromkeys("abc", "text"))
-    expected = [[cell or None for cell in row] for row in rows] if quotes == "all" else rows
-    assert [list(json.loads(row).values()) for row in objects] == expected
+
+    def read_rows(missing):
+        objects = csv_objects(text.encode(), 999, kinds=dict.fromkeys("abc", "optional text"), missing=missing)
+        return [list(json.loads(row).values()) for row in objects]
+
+    assert read_rows("null") == [[cell or None for cell in row] for row in rows]
+    assert read_rows("text") == ([[cell or "" for cell in row] for row in rows] if quotes == "all" else rows)
+    if quotes == "needed":
+        assert read_rows(None) == rows
+    else:
+        with pytest.raises(ValueError, match=r"line \d+: column '[ac]': .* missing=null"):
+            read_rows(None)

@@ -29,6 +29,8 @@ class _WithBranches(str):
 def reader_for(value_type: str, into: Any) -> Callable[..., Any]:
     """Return a function that reads a stored value as ``into``, or raises ``ValueError``. It may also get the value's branches."""
     described = json.loads(value_type, parse_float=exact_float)
+    if described["spelling"] == "unavailable":
+        raise ValueError("the node could not read this topic's schema, because its KV store is damaged; read the record again")
     exporter = Exporter(described["named"], described["spelling"])
     decode = decoder_for(into)
 
@@ -85,5 +87,5 @@ def as_decoded(value_type: str, branches: Any) -> str:
 @lru_cache(maxsize=256)
 def _in_decoded_spelling(value_type: str) -> str:
     described = msgspec.json.decode(value_type, type=dict[str, msgspec.Raw])
-    is_protobuf = msgspec.json.decode(described["spelling"]) == "protobuf"
-    return str(value_type) if is_protobuf else msgspec.json.encode({**described, "spelling": "decoded"}).decode()
+    is_avro = msgspec.json.decode(described["spelling"]) in ("plain-json", "avro-json", "decoded")
+    return msgspec.json.encode({**described, "spelling": "decoded"}).decode() if is_avro else str(value_type)

@@ -4,16 +4,18 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Sequence
 from functools import cache
-from typing import Any
+from typing import Any, Final
 
 from ayder.broker.reading.record_reader import Page, Slice
 from ayder.broker.state.topics import Topic
+from ayder.model.errors import AyderError
 from ayder.model.origin import origins_of_copies
 from ayder.model.records import partition_of
 from ayder.schemas.registry import SchemaRegistry
 
 Parts = Iterable[tuple[int, Sequence[Slice]]]
 """Slices, after the number of their partition."""
+_UNAVAILABLE: Final = '{"spelling":"unavailable"}'
 
 
 def slices_by_partition(pages: Iterable[Page]) -> Parts:
@@ -21,10 +23,15 @@ def slices_by_partition(pages: Iterable[Page]) -> Parts:
 
 
 def value_type_fields(schemas: SchemaRegistry, topic: Topic, parts: Parts) -> dict[str, Any]:
-    """Return the fields of a response with these records. Without a schema, there are none.
+    """Return the fields of a response with these records. Without a schema, there are none."""
+    try:
+        return _described(schemas, topic, parts)
+    except AyderError:  # the KV store, which has the schema, is being restored; only typed reads have to fail for that
+        return {"value_type": _UNAVAILABLE}
 
-    A value does not show which kind of Avro's JSON it has, so ``other_json`` lists the records from before a change of kind.
-    """
+
+def _described(schemas: SchemaRegistry, topic: Topic, parts: Parts) -> dict[str, Any]:
+    """A value does not show which kind of Avro's JSON it has, so ``other_json`` lists the records from before a change of it."""
     is_avro_json = topic.schema is not None and topic.schema.encoding == "avro-json"
     value_type = schemas.value_type(topic, is_avro_json=is_avro_json)
     if value_type is None:

@@ -1,9 +1,9 @@
 """Refuses the JSON that Google's parser accepts but changes.
 
 The parser drops every character that is not Base64 from ``bytes``, takes ``1.5`` or ``true`` for the enum value 1, lets the
-second name of a field overwrite the first, turns null into 0 or false, and rounds the integers in a ``Struct``. Only new values
-are checked, so that stored ones stay readable. The parser has accepted a value before it is checked here. See Protocol Buffers,
-"ProtoJSON Format".
+second name of a field overwrite the first, turns null into 0, false or an enum's first value, and rounds the integers in a
+``Struct``. Only new values are checked, so that stored ones stay readable. The parser has accepted a value before it is checked
+here. See Protocol Buffers, "ProtoJSON Format".
 """
 
 from __future__ import annotations
@@ -31,8 +31,6 @@ _TEXT_FORMS: Final = {
     f"{WELL_KNOWN}Duration": (re.compile(r"-?[0-9]+(\.[0-9]{1,9})?s"), "1.5s"),
 }
 _NOT_FINITE: Final = ("NaN", "Infinity", "-Infinity")
-_WITH_EMPTY_VALUE: Final = (FieldDescriptor.CPPTYPE_STRING, FieldDescriptor.CPPTYPE_ENUM)
-"""The types whose zero itself means that there is no value. That of an enum does by Protobuf's convention."""
 _MAX_SHOWN_CHARACTERS: Final = 100
 
 
@@ -82,8 +80,17 @@ def _check_fields(message_type: Any, value: Any, path: str) -> None:
             raise Undecodable(f"{other!r} and {name!r} are names of one field; give only one", path)
         if content is not None:
             _check_field(field, content, f"{path}.{name}")
-        elif not (field.has_presence or field.is_repeated or field.cpp_type in _WITH_EMPTY_VALUE):
-            raise Undecodable("null would be read as 0 or false; give a value, or declare the field optional", f"{path}.{name}")
+        elif not field.has_presence and (zero := _zero_of(field)):
+            raise Undecodable(f"null would be read as {zero}; give a value, or declare the field optional", f"{path}.{name}")
+
+
+def _zero_of(field: Any) -> str:
+    """Name the value that an unset field is read as. A text, a list and a map have none, as they stay empty."""
+    if field.is_repeated or field.cpp_type == FieldDescriptor.CPPTYPE_STRING:
+        return ""
+    if field.enum_type is None:
+        return "0 or false"
+    return "" if field.enum_type.full_name == f"{WELL_KNOWN}NullValue" else str(field.enum_type.values[0].name)
 
 
 def _extension(message_type: Any, name: str) -> Any:

@@ -10,13 +10,14 @@ For example, ``message Order { int32 id = 1; repeated string tags = 2; }`` has t
 
 from __future__ import annotations
 
-from typing import Any, Final, TypeAlias
+from typing import Any, Final, Literal, TypeAlias
 
 from ayder.schemas.avro.logical_types import logical_type
 from ayder.schemas.avro.names import definitions, kind_of, resolved
 from ayder.schemas.avro.validation import checked_schema
 from ayder.schemas.errors import MAX_DEPTH, MAX_NODES
 from ayder.schemas.protobuf.descriptors import WELL_KNOWN, is_map, root_message
+from ayder.schemas.protobuf.values import WRAPPERS
 from ayder.schemas.versions.subjects import SchemaContent
 
 FieldType: TypeAlias = str | dict[str, Any]
@@ -47,14 +48,21 @@ def type_of(content: SchemaContent) -> FieldType:
     return walk.message(root, enclosing=())
 
 
-def bytes_fields(content: SchemaContent) -> list[str]:
-    """Return the top-level fields of a Protobuf message that hold bytes, which ``type_of`` describes as strings."""
+def text_fields(content: SchemaContent) -> dict[str, Literal["bytes", "optional text"]]:
+    """Return the top-level fields of a Protobuf message that hold bytes, or a text that can be unset.
+
+    ``type_of`` describes both as strings, but they read a CSV file's cells differently.
+    """
     root = root_message(content.compiled, content.message) if content.type == "proto" else None
-    return [] if root is None else [field.name for field in root.fields if _holds_bytes(field) and not field.is_repeated]
-
-
-def _holds_bytes(field: Any) -> bool:
-    return field.type == field.TYPE_BYTES or getattr(field.message_type, "full_name", "") == f"{WELL_KNOWN}BytesValue"
+    fields: dict[str, Literal["bytes", "optional text"]] = {}
+    field: Any
+    for field in () if root is None else root.fields:
+        scalar = field.message_type.fields[0] if getattr(field.message_type, "full_name", "") in WRAPPERS else field
+        if scalar.type == field.TYPE_BYTES and not field.is_repeated:
+            fields[field.name] = "bytes"
+        elif scalar.type == field.TYPE_STRING and field.has_presence:
+            fields[field.name] = "optional text"
+    return fields
 
 
 def split_container(field_type: dict[str, Any]) -> tuple[str, Any]:

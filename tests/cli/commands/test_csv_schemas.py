@@ -41,10 +41,10 @@ def new_topic(client, field_type, **setting):
     return name
 
 
-def load(cli, client, path, field_type, cells, decimal=None):
+def load(cli, client, path, field_type, cells, decimal=None, header="id;x"):
     """Return the values of ``x`` that were stored, and the error."""
     topic = new_topic(client, field_type)
-    body = ("id;x\r\n" + "".join(f"a;{cell}\r\n" for cell in cells)).encode()
+    body = (f"{header}\r\n" + "".join(f"a;{cell}\r\n" for cell in cells)).encode()
     error = ""
     if path == "format=csv":
         try:
@@ -152,6 +152,17 @@ def test_null_is_not_taken_for_base64(cli, client, path, field_type):
     values, error = load(cli, client, path, field_type, ["AP8=", "NULL"])
     assert values == []
     assert "missing=null" in error
+
+
+@pytest.mark.parametrize("path", PATHS)
+def test_empty_quotes_under_quoted_names_are_rejected_only_if_the_field_has_both_meanings(cli, client, path):
+    for field_type in (["null", "string"], "optional string"):
+        values, error = load(cli, client, path, field_type, ["a", '""'], header='"id";"x"')
+        assert values == []
+        assert "missing=null" in error
+    symbols = {"type": "enum", "name": "E", "symbols": ["a"]}
+    for field_type, empty in (("string", ""), (["null", symbols], None), ("enum E { a = 0; } optional E", None)):
+        assert load(cli, client, path, field_type, ["a", '""'], header='"id";"x"') == (["a", empty], "")
 
 
 def test_the_number_of_a_protobuf_enum_is_not_stored_as_a_string(cli, client):

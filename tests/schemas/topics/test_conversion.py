@@ -157,7 +157,7 @@ def test_rounding_in_a_named_branch_gets_a_warning():
 
 ITEM = """syntax = "proto3"; import "google/protobuf/struct.proto";
     message M { float unit_price = 1; bool paid = 2; optional int32 count = 3; string note = 4; repeated int32 sizes = 5;
-    M part = 6; google.protobuf.Struct extra = 7; }"""
+    M part = 6; google.protobuf.Struct extra = 7; enum Colour { RED = 0; } Colour colour = 8; optional Colour trim = 9; }"""
 
 
 async def create_items(client, encoding):
@@ -178,10 +178,11 @@ async def test_rounding_gets_a_warning_in_every_spelling_of_protobuf(encoding):
 async def test_protobuf_refuses_null_that_would_be_zero_and_an_integer_that_a_struct_would_round(encoding, action):
     refused = {
         "$.paid": {"paid": None},
+        "$.colour": {"colour": None},
         "$.part.unitPrice": {"part": {"unitPrice": None}},
         "$.extra.ids[1]": {"extra": {"ids": [1, 2**53 + 1]}},
     }
-    kept = {**dict.fromkeys(("count", "note", "sizes", "part")), "extra": {"a": [2**60, 123456789012345680000, None]}}
+    kept = {**dict.fromkeys(("count", "note", "sizes", "part", "trim")), "extra": {"a": [2**60, 123456789012345680000, None]}}
     async with running() as client:
         await create_items(client, encoding)
         for path, value in refused.items():

@@ -2,6 +2,7 @@
 
 import json
 import random
+from itertools import cycle
 
 import pytest
 
@@ -129,3 +130,15 @@ async def test_a_protobuf_field_in_binary_is_renamed_freely():
     async with running() as client:
         await create(client, message("int32 unit_price = 1"), "proto")
         await register(client, "s", message("int32 price = 1"), kind="proto")
+
+
+@pytest.mark.parametrize("encoding", ["plain-json", "avro-json", "binary"])
+async def test_an_avro_field_changes_between_string_and_bytes_only_if_no_topic_stores_json(encoding):
+    async with running() as client:
+        for place, (old, new) in zip(["top", *PLACES], cycle([("string", "bytes"), ("bytes", "string")])):
+            await register(client, place, schema_with({"name": "a", "type": old}, place, 0))
+            setting = {"name": place, "encoding": encoding, "framing": "confluent"}
+            await client.post("/broker/topics", {"name": place, "partitions": 1, "schema": setting})
+            status = 200 if encoding == "binary" else 409
+            response = await register(client, place, schema_with({"name": "a", "type": new}, place, 0), ok=status)
+            assert response["ok"] or "spelled differently" in response["message"]

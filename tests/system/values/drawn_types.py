@@ -38,7 +38,7 @@ class Speaker:
     is_canonical: bool = False
     """Whether it takes the spelling that Protobuf's libraries write, and names each branch."""
     is_doubtful: bool = False
-    """Set once it has left a branch unnamed, or written null for 0 or false, for which a write may be refused."""
+    """Set once it has left a branch unnamed, or written null for 0, false or a symbol, for which a write may be refused."""
 
     def choose(self, *spellings):
         return spellings[0] if self.is_canonical else self.random.choice(spellings)
@@ -217,7 +217,7 @@ class Record:
             if item is None or (way == "null" and field.is_protobuf):
                 if way != "omitted":
                     spelled[name] = None
-                    speaker.is_doubtful |= isinstance(item, int | float)
+                    speaker.is_doubtful |= isinstance(item, int | float) or isinstance(field.type, Enum)
             elif way != "omitted" or speaker.is_avro_json:
                 spelled[name] = field.type.spell(item, speaker)
         return spelled

@@ -157,7 +157,8 @@ class Topic:
 
     def _register(self, name, layout, *, is_used=True):
         body = {"type": self.language, "schema": writer_for(self.language, layout).text}
-        if layout.has_required_field or (self.language == "proto" and (layout.is_renamed or layout is NEW_VERSIONS["retyped"])):
+        is_retyped = layout is NEW_VERSIONS["retyped"] and (self.language == "proto" or self._encoding != "binary")
+        if layout.has_required_field or is_retyped or (self.language == "proto" and layout.is_renamed):
             body["compatibility"] = "none"
         is_followed = self.format == "avro_binary" and self.setting is not None and "version" not in self.setting
         if is_followed:  # or a version that old bytes also fit would be rejected
