@@ -106,6 +106,8 @@ class RedriveResult:
     """Number of selected dead letters that could not be moved. They stay available to a later redrive."""
     schema_mismatches: int = 0
     """How many of ``failed`` the topic's schema rejects."""
+    rejection: str = ""
+    """Why another rule of the topic has rejected one of them."""
     skipped: int = 0
     """Number of selected dead letters that were left, because their key has a later tombstone."""
     cursor: RedriveCursor | None = None
@@ -122,8 +124,8 @@ class _Selected(NamedTuple):
     partition: int
     offset: int
     size: int
-    is_rejected: bool
-    """Whether the topic's schema rejects it."""
+    rejection: tuple[ErrorCode, str] | None
+    """The code and the message, if a rule of the topic rejects it."""
     original: Original | None
 
 
@@ -228,14 +230,19 @@ class _Redrive:
         done = list[_Selected]()
         at = 0
         while at < len(letters):
-            if batch := _leading_batch(letters[at : at + _BATCH_RECORDS]):
+            if (rejection := letters[at].rejection) is None:
+                batch = _leading_batch(letters[at : at + _BATCH_RECORDS])
                 moved = await self._move(batch)
                 done += batch[:moved]
                 self.result.redriven += moved
                 at += min(moved + 1, len(batch))
             else:
                 self.result.failed += 1
-                self.result.schema_mismatches += 1
+                code, message = rejection
+                if code is ErrorCode.SCHEMA_MISMATCH:
+                    self.result.schema_mismatches += 1
+                else:
+                    self.result.rejection = message
                 at += 1
                 await trio.lowlevel.checkpoint()
         return done
@@ -311,12 +318,12 @@ class _Redrive:
             is_own = (origin.get(TOPIC), origin.get(GROUP)) == (self._topic.name, self._group)
             if is_own and self._is_available(number, letter.offset) and self._chosen(letter):
                 size = len(letter.value) + len(letter.key) + sum(len(value) for _, value in letter.headers)
-                is_rejected = not self._options.discard and bool(
-                    await self._writer.first_rejection(self._progress, [letter], self._topic)
-                )
+                is_moved = not self._options.discard
+                error = await self._writer.first_rejection(self._progress, [letter], self._topic) if is_moved else None
+                rejection = None if error is None else (error.code, error.message)
                 original = Original.of(letter, self._topic, self._dead)
                 self._selected[number].append(
-                    _Selected(log_time_ms, letter.number(OFFSET), number, letter.offset, size, is_rejected, original)
+                    _Selected(log_time_ms, letter.number(OFFSET), number, letter.offset, size, rejection, original)
                 )
         if not self._selected[number]:
             self._passed_over += page.count
@@ -433,7 +440,7 @@ def _leading_batch(letters: Sequence[_Selected]) -> list[_Selected]:
     batch = list[_Selected]()
     size = 0
     for selected in letters:
-        if selected.is_rejected or size >= _BATCH_BYTES:
+        if selected.rejection or size >= _BATCH_BYTES:
             break
         batch.append(selected)
         size += selected.size

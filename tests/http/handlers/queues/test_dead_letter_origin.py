@@ -68,6 +68,17 @@ async def test_a_forwarded_dead_letter_that_fails_again_is_a_real_one(virtual_ti
         assert (await client.post(f"{QUEUE}/redrive"))["redriven"] == 1
 
 
+async def test_a_redrive_names_the_limit_that_a_dead_letter_exceeds(virtual_time):
+    async with running() as client:
+        await create(client)
+        await client.produce("t", b"x" * 200, b"small")
+        await finish_all(client, "nack")
+        await client.post("/broker/retention", {"topic": "t", "max_bytes": 100})
+        result = await client.post(f"{QUEUE}/redrive")
+        assert (result["redriven"], result["failed"], result.get("schema_mismatches")) == (1, 1, None)
+        assert "max_bytes" in result["warning"]
+
+
 @pytest.mark.parametrize("is_recreated", [False, True])
 async def test_the_schema_applies_only_to_dead_letters_of_another_topic(is_recreated, virtual_time):
     async with running() as client:
