@@ -104,7 +104,7 @@ class FieldColumn:
 
     def reader(self) -> ColumnReader:
         if self._kind == "required text":
-            return lambda cells: cells
+            return lambda cells: [cell or "" for cell in cells]  # ``""`` has a type of its own, which JSON's encoder rejects
         return lambda cells: [cell or None for cell in cells]
 
 

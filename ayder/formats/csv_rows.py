@@ -56,6 +56,7 @@ _MAX_CELL_CHARACTERS: Final = 1 << 20
 _BLOCK_ROWS: Final = 256
 _BLOCK_CELLS: Final = 16_384
 _MAX_WARNINGS: Final = 5
+_WITH_EMPTY_TEXT: Final = MAY_BE_EMPTY_TEXT | {"required text"}
 _encode: Final = msgspec.json.Encoder().encode
 
 
@@ -109,8 +110,11 @@ def csv_objects(
         delimiter = _delimiter(text)
         lines_before = 0
     kinds = kinds or {}
-    has_empty_texts = missing != "null" and not MAY_BE_EMPTY_TEXT.isdisjoint(kinds.values()) and '""' in text
-    read_rows = partial(_Rows, text, delimiter, lines_before, meter, finds_empty_quotes=has_empty_texts)
+    has_empty_texts = missing != "null" and any(kind in _WITH_EMPTY_TEXT for kind in kinds.values()) and '""' in text
+    is_ambiguous = has_empty_texts and missing is None and text.lstrip(f"{_BLANKS}{delimiter}\r\n").startswith('"')
+    read_rows = partial(
+        _Rows, text, delimiter, lines_before, meter, finds_empty_quotes=has_empty_texts, skips_empty_quotes=is_ambiguous
+    )
     source = read_rows()
     names, blocks = _table(source, max_rows)
     column_kinds = [kinds.get(name, kinds.get(ANY_COLUMN)) for name in names]
@@ -121,8 +125,7 @@ def csv_objects(
         for name, kind in zip(names, column_kinds, strict=True)
     ]
     text_positions = [position for position, kind in enumerate(column_kinds) if has_empty_texts and kind in MAY_BE_EMPTY_TEXT]
-    quotes_names = has_empty_texts and text.lstrip(f"{_BLANKS}{delimiter}\r\n").startswith('"')
-    _settle_columns(columns, blocks, source, decimals, frozenset(text_positions if quotes_names and missing is None else ()))
+    _settle_columns(columns, blocks, source, decimals, frozenset(text_positions if is_ambiguous else ()))
     warnings = [warning for column in columns for warning in column.warnings()]
     for warning in warnings[:_MAX_WARNINGS]:
         warn(warning)
@@ -213,15 +216,26 @@ class _Rows:
     ``csv.reader`` does not say which cells were quoted. So ``_PADDING_MARK`` is put between a blank and the delimiter or line
     break next to it. A cell that then starts or ends with the mark had no quotes, because a quote would have come in between.
     With ``finds_empty_quotes``, the mark is also put before a ``""`` between delimiters, so that the reader keeps those quotes.
+    Such a cell is a value, so its row is not blank, unless the caller ``skips_empty_quotes``.
 
     ``csv.reader`` holds the GIL until it has parsed a whole line, so a long line is passed to it in pieces that end after a
     delimiter. If a piece ends inside a quoted cell, the reader continues with the next one. Otherwise it returns the cells so far
     as if they were a row, and ``_rows`` joins these partial rows.
     """
 
-    def __init__(self, text: str, delimiter: str, lines_before: int, meter: WorkMeter, *, finds_empty_quotes: bool) -> None:
+    def __init__(
+        self,
+        text: str,
+        delimiter: str,
+        lines_before: int,
+        meter: WorkMeter,
+        *,
+        finds_empty_quotes: bool,
+        skips_empty_quotes: bool,
+    ) -> None:
         self.delimiter = delimiter
-        self.finds_empty_quotes = finds_empty_quotes
+        self._finds_empty_quotes = finds_empty_quotes
+        self._skips_empty_quotes = skips_empty_quotes
         self.has_quoted_list = False
         """Whether the text so far has a cell such as ``"2,2"``."""
         self.meter = meter
@@ -271,7 +285,7 @@ class _Rows:
             marked = marked.replace(blank + end, blank + _PADDING_MARK + end)
         if any(blank in chunk for blank in self._blanks.lstrip(" ")):
             marked = self._before_leading_blanks.sub(_PADDING_MARK, marked)
-        if self.finds_empty_quotes:
+        if self._finds_empty_quotes:
             marked = self._empty_quotes.sub(rf"\1{_MARKED_QUOTES}", marked)
         self._has_marks = self._has_marks or len(marked) > len(chunk)
         self.meter.spend(len(marked) - len(chunk))
@@ -296,8 +310,13 @@ class _Rows:
                 row[:0] = earlier
                 earlier = []
                 _require_width(row)
-            if row[0].strip() or any(map(str.strip, row)) or " " in "".join(row):
+            if row[0].strip() or self._has_content(row):
                 yield row
+
+    def _has_content(self, row: list[str]) -> bool:
+        if any(map(str.strip, row)) or " " in "".join(row):
+            return True
+        return not self._skips_empty_quotes and _EmptyQuotes in map(type, row)
 
 
 def _without_padding(cell: str) -> str:

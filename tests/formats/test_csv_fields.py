@@ -5,10 +5,12 @@ import io
 import json
 import random
 from decimal import Decimal
+from typing import get_args
 
 import pytest
 
 from ayder.formats import csv_rows
+from ayder.formats.csv_fields import MAY_BE_EMPTY_TEXT, FieldKind
 from ayder.formats.csv_rows import csv_objects
 
 
@@ -91,6 +93,21 @@ def test_empty_quotes_are_a_text_only_in_a_field_that_can_hold_one():
     assert read("text", ['""', "a"]) == [None, "a"]
     assert read("number", ['""', "1"]) == [None, 1]
     assert read(None, ['""', "a"]) == [None, "a"]
+
+
+@pytest.mark.parametrize("kind", [None, *get_args(FieldKind)])
+@pytest.mark.parametrize("missing", [None, "null", "text"])
+def test_empty_quotes_beside_an_optional_text_have_a_value_in_every_kind_of_field(kind, missing):
+    is_text = kind == "required text" or (kind in MAY_BE_EMPTY_TEXT and missing != "null")
+    rows = csv_objects(b'a,b\n"",x\n', 9, kinds={"a": kind, "b": "optional text"}, missing=missing)
+    assert list(map(json.loads, rows)) == [{"a": "" if is_text else None, "b": "x"}]
+
+
+@pytest.mark.parametrize("kind", ["optional text", "required text"])
+def test_a_row_with_only_an_empty_text_is_kept(kind):
+    assert list(csv_objects(b'a\n""\n\nx\n', 9, kinds={"a": kind})) == [b'{"a":""}', b'{"a":"x"}']
+    assert list(csv_objects(b'a,b\n"",\n,\n', 9, kinds={"a": kind})) == [b'{"a":"","b":null}']
+    assert list(csv_objects(b'"a","b"\n"",""\n', 9, kinds={"a": kind})) == []  # a blank row, with every cell in quotes
 
 
 def written(rows, delimiter, quotes):
