@@ -68,7 +68,9 @@ class Records(Feature):
         return self.random.choice([0, self.random.randrange(len(self.log.partitions))])
 
     def new_record(self, partition, sizes=(0, 30, 100, 100, 900, 5000)):
-        user, padding = self.random.choice(USERS), "x" * self.random.choice(sizes)
+        """Return a record that fits the topic's ``max_bytes``, with its key and up to 100 bytes around the padding."""
+        fitting = [size for size in sizes if not 0 < self.log.max_bytes < size + 100]
+        user, padding = self.random.choice(USERS), "x" * self.random.choice(fitting)
         return Record(user, json.dumps({"user": user, "note": self.secrets[user] + padding}), partition)
 
     async def produce_singly(self, partition=None):
