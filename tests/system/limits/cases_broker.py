@@ -129,12 +129,19 @@ def erase_request(api, topics, keys, stored, names, verify=None):
     return Request("/broker/erase?encoding=b64", body, watch=("/kv/e",), verify=verify)
 
 
-@case("POST /broker/erase", keys=Range(100, minimum=1), stored=Range(100), names=Range(511, 8))
+@case("POST /broker/erase", body_limit=PRODUCE_BODY, keys=Range(100, minimum=1), stored=Range(100), names=Range(511, 8))
 def erase(api, keys, stored, names):
     return erase_request(api, [api.shared_topic(records=1)], keys, stored, names)
 
 
-@case("POST /broker/erase", heavy=True, topics=OneOf(1, 8), everything=OneOf(False, True), keys=Range(100, 100))
+@case(
+    "POST /broker/erase",
+    body_limit=PRODUCE_BODY,
+    heavy=True,
+    topics=OneOf(1, 8),
+    everything=OneOf(False, True),
+    keys=Range(100, 100),
+)
 def erase_in_many_partitions(api, topics, everything, keys):
     names = [api.shared_topic(1024 - at, records=1) for at in range(topics)]
     return erase_request(api, "*" if everything else names, keys, 1, 8, erasure_finishes(api))

@@ -7,7 +7,8 @@ from tests.system.limits.generator import NAME, PRODUCE_BODY, OneOf, Range, Requ
 MEMBER = "/broker/groups/{group}/members/{member}"
 GROUP_TOPIC = "/broker/groups/{group}/topics/{topic}"
 NAMES = Range(NAME, 8)
-SET_PARTITIONS = 1024
+TOPIC_PARTITIONS = 1024
+SET_PARTITIONS = 8192
 """The most partitions that one member can read."""
 OPERATIONS = 10_000
 
@@ -29,19 +30,25 @@ def has_partitions(count):
     return verify
 
 
-@case(f"PUT {MEMBER}", group=NAMES, member=NAMES, patterns=Range(32, minimum=1), partitions=OneOf(1, SET_PARTITIONS))
+@case(f"PUT {MEMBER}", group=NAMES, member=NAMES, patterns=Range(32, minimum=1), partitions=OneOf(1, TOPIC_PARTITIONS))
 def join(api, group, member, patterns, partitions):
     names = [api.shared_topic(partitions), *(f"*{api.name(NAME - 2)}*" for _ in range(patterns))]
     return Request(member_path(api, group, member), {"topics": ",".join(names[:patterns])}, verify=has_partitions(partitions))
 
 
-@case(f"PUT {MEMBER}", partitions=Range(SET_PARTITIONS, 2))
-def join_two_topics(api, partitions):
-    topics = f"{api.topic(partitions - 1)},{api.shared_topic()}"
-    return Request(member_path(api), {"topics": topics}, verify=has_partitions(partitions))
+@case(f"PUT {MEMBER}", partitions=OneOf(2, SET_PARTITIONS, SET_PARTITIONS + 1))
+def join_several_topics(api, partitions):
+    def verify(response):
+        has_partitions(min(partitions, SET_PARTITIONS))(response)
+        assert ("waiting" in response) == (partitions > SET_PARTITIONS)
+
+    api.clean_up()  # with the topics of the earlier probes, there could be more than ``MAX_TOPICS``
+    sizes = [min(TOPIC_PARTITIONS, partitions - before) for before in range(0, partitions, TOPIC_PARTITIONS)]
+    topics = ",".join(map(api.topic, sizes))
+    return Request(member_path(api), {"topics": topics}, verify=verify)
 
 
-@case(f"PUT {MEMBER}", heavy=True, topics=OneOf(1, 64), others=OneOf(0, 100), are_alike=OneOf(True, False))
+@case(f"PUT {MEMBER}", heavy=True, topics=OneOf(8, 64), others=OneOf(0, 100), are_alike=OneOf(True, False))
 def heartbeat_that_divides_everything(api, topics, others, are_alike):
     """The member holds all partitions, and has just been joined by others. Unless they are alike, each reads other topics."""
     api.clean_up()  # with the topics of the earlier probes, there would be more than ``MAX_TOPICS``
@@ -59,7 +66,7 @@ def heartbeat_that_divides_everything(api, topics, others, are_alike):
     return Request(f"{path}first", body)
 
 
-@case(f"DELETE {MEMBER}", group=NAMES, member=NAMES, partitions=OneOf(1, SET_PARTITIONS))
+@case(f"DELETE {MEMBER}", group=NAMES, member=NAMES, partitions=OneOf(1, TOPIC_PARTITIONS))
 def leave(api, group, member, partitions):
     group_name = api.name(min(group, NAME))
     member_name = api.name(min(member, NAME))
@@ -67,7 +74,7 @@ def leave(api, group, member, partitions):
     return Request(MEMBER.format(group=group_name.ljust(group, "_"), member=member_name.ljust(member, "_")))
 
 
-@case("POST /broker/groups/{group}/start", group=NAMES, partitions=OneOf(1, SET_PARTITIONS))
+@case("POST /broker/groups/{group}/start", group=NAMES, partitions=OneOf(1, TOPIC_PARTITIONS))
 def start(api, group, partitions):
     def verify(response):
         assert response["committed"]
@@ -76,13 +83,13 @@ def start(api, group, partitions):
     return Request(f"/broker/groups/{api.name(group)}/start", body, verify=verify)
 
 
-@case(f"PUT {GROUP_TOPIC}", group=NAMES, dead_letter=NAMES, partitions=OneOf(1, SET_PARTITIONS))
+@case(f"PUT {GROUP_TOPIC}", group=NAMES, dead_letter=NAMES, partitions=OneOf(1, TOPIC_PARTITIONS))
 def set_dead_letter(api, group, dead_letter, partitions):
     path = GROUP_TOPIC.format(group=api.name(group), topic=api.shared_topic(partitions))
     return Request(path, {"dead_letter": api.name(dead_letter)})
 
 
-@case(f"DELETE {GROUP_TOPIC}", partitions=OneOf(1, SET_PARTITIONS))
+@case(f"DELETE {GROUP_TOPIC}", partitions=OneOf(1, TOPIC_PARTITIONS))
 def remove_topic(api, partitions):
     group = api.name(NAME)
     topic = api.shared_topic(partitions, records=1)
