@@ -109,7 +109,7 @@ def commit_with_dead_letter(api, reason):
 
 @case("POST /broker/commit", body_limit=PRODUCE_BODY, member=OneOf(8, NAME), is_set=OneOf(False, True))
 def commit_as_member(api, member, is_set):
-    topic = api.shared_topic(SET_PARTITIONS, records=1)
+    topic = api.shared_topic(TOPIC_PARTITIONS, records=1)
     path = f"/broker/records?topics={topic}&" if is_set else f"/broker/topics/{topic}/records?"
     cursor = api.get(f"{path}limit=10000")["next_cursor"]
     group, committer = joined(api, topic, member)
@@ -130,12 +130,12 @@ def commit_as_unshared_consumer(api, name, partitions):
     return Request("/broker/commit", body, {"Ayder-Consumer": f"{api.name(name)};group={group};partitions={listed}"})
 
 
-@case("POST /broker/transaction", body_limit=PRODUCE_BODY, heavy=True, groups=OneOf(1, OPERATIONS // SET_PARTITIONS))
+@case("POST /broker/transaction", body_limit=PRODUCE_BODY, heavy=True, groups=OneOf(1, OPERATIONS // TOPIC_PARTITIONS))
 def transaction_of_members(api, groups):
-    topic = api.shared_topic(SET_PARTITIONS, records=1)
+    topic = api.shared_topic(TOPIC_PARTITIONS, records=1)
     operations = [
         {"commit": {"topic": topic, "group": group, "partition": partition, "offset": 0, "member": committer}}
         for group, committer in [joined(api, topic, NAME) for _ in range(groups)]
-        for partition in range(SET_PARTITIONS)
+        for partition in range(TOPIC_PARTITIONS)
     ]
     return Request("/broker/transaction", {"operations": operations})
