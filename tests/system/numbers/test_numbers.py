@@ -16,6 +16,7 @@ from collections import defaultdict
 import pytest
 
 from ayder.client import Client
+from ayder.model.commands import NEWEST_LEVEL
 from tests.http.webhooks.hooks import SECRET, inline, secret_file
 from tests.support.waiting import HANG_S, wait_for
 from tests.system.cluster.local import Cluster
@@ -122,7 +123,7 @@ def expected_metrics(cluster):
     status, (payload, kv_bytes) = cluster.wait_agreed(), stored_bytes(cluster)
     index, segments = status.commit_index, cluster.nodes["n1"].segments
     return dict.fromkeys(ZERO.split(), 0) | {
-        "ready": 1, "raft_term": status.term, "raft_voters": 3, "raft_peer_connected": 2, "feature_level": between(3, 9),
+        "ready": 1, "raft_term": status.term, "raft_voters": 3, "raft_peer_connected": 2, "feature_level": NEWEST_LEVEL,
         "raft_commit_index": scraped_index(index), "raft_applied_index": scraped_index(index),
         "raft_peer_match_index": scraped_index(index, nodes=2),
         "raft_peer_reachable": 2, "raft_peer_round_trip_seconds": SECONDS, "raft_peer_sync_seconds": SECONDS,
