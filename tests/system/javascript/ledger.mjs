@@ -1,9 +1,11 @@
 // Makes concurrent calls until its input ends, and then checks each outcome against what the nodes have stored.
 // For each line of input, it prints a line once enough further calls have been pipelined and have succeeded.
-// With CUT_SEED, the calls go through a relay that cuts connections at random bytes, in either direction.
+// With CUT_SEED, the calls go through a relay for each node, which cuts connections at random bytes, in either direction.
 import assert from "node:assert/strict";
 import dns from "node:dns";
 import { once } from "node:events";
+import http from "node:http";
+import https from "node:https";
 import net from "node:net";
 import { createInterface } from "node:readline";
 import { setImmediate } from "node:timers/promises";
@@ -11,8 +13,10 @@ import { connect } from "ayder";
 import { PATIENT, client as checker, create, range, topic, until } from "./scenario_helpers.mjs";
 
 const CALLS_PER_STEP = 200;
+const HANG_MS = 120_000;
 const { AYDER_URL, CUT_SEED } = process.env;
 const counts = { pipelined: 0, succeeded: 0, cuts: 0 };
+let isStopping = false;
 
 // A proxy on loopback has the name of its certificate.
 const { lookup } = dns;
@@ -25,13 +29,14 @@ net.Socket.prototype.write = function (data, ...more) {
   return write.call(this, data, ...more);
 };
 
+/** Return the port of a new relay to a node. */
 async function startRelay(url) {
   let seed = Number(CUT_SEED);
   const random = () => (seed = (seed * 48_271) % 0x7fff_ffff) / 0x7fff_ffff;
   const pass = (from, to) => {
     from.unref().setNoDelay().on("error", () => {}).on("close", () => to.end());
     from.on("data", (chunk) => {
-      if (random() > 0.1 || chunk.length < 250) return to.write(chunk);
+      if (isStopping || random() > 0.1 || chunk.length < 250) return to.write(chunk);
       counts.cuts += 1;
       to.end(chunk.subarray(0, Math.floor(random() * chunk.length)));
       from.destroy();
@@ -43,10 +48,22 @@ async function startRelay(url) {
     pass(far, near);
   });
   await once(server.listen(0, "127.0.0.1").unref(), "listening");
-  return `${url.protocol}//127.0.0.1:${server.address().port}`;
+  return server.address().port;
 }
 
-const client = connect({ ...PATIENT, urls: CUT_SEED ? await startRelay(new URL(AYDER_URL)) : AYDER_URL });
+// The client keeps the nodes' own addresses, so that it finds a new leader. A follower would pipeline nothing.
+const relayPorts = new Map();
+if (CUT_SEED) {
+  for (const url of AYDER_URL.split(",").map((text) => new URL(text))) relayPorts.set(Number(url.port), await startRelay(url));
+  for (const { prototype } of [http.Agent, https.Agent]) {
+    const { createConnection } = prototype;
+    prototype.createConnection = function (options, ...more) {
+      return createConnection.call(this, { ...options, port: relayPorts.get(Number(options.port)) }, ...more);
+    };
+  }
+}
+
+const client = connect(PATIENT);
 const kv = client.kv(topic);
 /** For each record, its receipt or error. */
 const ledger = new Map();
@@ -72,7 +89,6 @@ async function putAndGet(number) {
 }
 
 let next = 0;
-let isStopping = false;
 async function repeat(call) {
   while (!isStopping) {
     await call(next++);
@@ -85,7 +101,10 @@ const callers = Promise.all(range(48).map((index) => repeat(index % 4 ? publish 
 for await (const line of createInterface({ input: process.stdin })) {
   const before = { ...counts };
   const hasRisen = (name) => counts[name] >= before[name] + (name === "cuts" ? 10 : CALLS_PER_STEP);
-  await until(() => line.split(" ").every(hasRisen));
+  const haveAllRisen = () => line.split(" ").every(hasRisen);
+  const hangsAt = performance.now() + HANG_MS;
+  await until(() => haveAllRisen() || performance.now() > hangsAt);
+  assert.ok(haveAllRisen(), `the counts went only from ${JSON.stringify(before)} to ${JSON.stringify(counts)}`);
   console.log(line);
 }
 isStopping = true;

@@ -18,7 +18,7 @@ class Ledger:
         line = " ".join(counts) + "\n"
         self._process.stdin.write(line)
         self._process.stdin.flush()
-        assert self._process.stdout.readline() == line, "a call has failed; see the standard error"
+        assert self._process.stdout.readline() == line, "a call has failed, or a count has not risen; see the standard error"
 
     def check(self):
         """Stop the calls, check their outcomes, and return the counts."""

@@ -22,13 +22,14 @@ def test_leaders_with_tls_are_cut_off_killed_stopped_and_frozen(tmp_path, rounds
         cluster = Cluster(tmp_path, closing, {"ledger": ["admin", "produce:*", "read:*", "kv:*"]})
         cluster.start()
         access = {"token": cluster.tokens["ledger"], "NODE_EXTRA_CA_CERTS": cluster.ca_file}
-        with running_ledger(cluster.leader().url, CUT_SEED=1, **access) as ledger:
+        urls = ",".join(cluster.urls)
+        with running_ledger(urls, CUT_SEED=1, **access) as ledger:
             ledger.wait_for("pipelined", "succeeded", "cuts")
             ledger.check()
 
         for fault in [signal.SIGKILL, signal.SIGTERM, signal.SIGSTOP] * rounds:
             cluster.start()
-            with running_ledger(",".join(cluster.urls), **access) as ledger:
+            with running_ledger(urls, **access) as ledger:
                 ledger.wait_for("pipelined", "succeeded")
                 leader = cluster.leader()
                 leader.signal(fault)
