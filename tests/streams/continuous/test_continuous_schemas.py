@@ -115,6 +115,60 @@ async def test_a_protobuf_schema_rejects_an_unknown_output_field() -> None:
         await put(client, "s", {**PASS, "into": {"topic": "counts"}})
 
 
+CENTS = 'syntax = "proto3"; message M { int32 total_cents = 1; }'
+NESTED_CENTS = 'syntax = "proto3"; message M { message Sum { int32 total_cents = 1; } Sum sum = 1; }'
+COPY = {"source": {"topic": "t"}, "into": {"topic": "out"}}
+OWN_DECODE = {"type": "proto", "schema": "t", "follow": "topic", "fallback": True, "apply_defaults": True}
+
+
+@pytest.mark.sampled
+@pytest.mark.parametrize("schema", [CENTS, NESTED_CENTS], ids=["flat", "nested"])
+@pytest.mark.parametrize("query", ["", "?dry_run=1"])
+@pytest.mark.parametrize("setting", [{"encoding": "binary"}, {"encoding": "json", "framing": "confluent"}])
+async def test_a_copy_that_would_rename_protobuf_fields_is_refused(schema, query, setting) -> None:
+    async with running() as client:
+        await checked(client, "t", schema, kind="proto", **setting)
+        error = await put(client, "q", COPY, ok=400, query=query)
+        assert "'total_cents' as 'totalCents'" in error["message"]
+        await client.call("GET", "/broker/topics/out", ok=404)
+
+
+@pytest.mark.sampled
+@pytest.mark.parametrize(
+    ("change", "name"),
+    [
+        ({"source": {"topic": "t", "decode": OWN_DECODE}}, "totalCents"),
+        ({"source": {"topic": "t", "decode": OWN_DECODE | {"proto_names": True}}}, "total_cents"),
+        ({"transform": {"left_fields": ["total_cents"]}}, "total_cents"),
+        ({"filter": {"field": "total_cents", "op": "gt", "value": 1}}, "total_cents"),
+        ({"into": {"topic": "checked"}}, "total_cents"),
+    ],
+)
+async def test_a_request_can_choose_the_names_of_protobuf_fields(change, name) -> None:
+    async with running() as client:
+        await checked(client, "t", CENTS, kind="proto", encoding="binary")
+        await checked(client, "checked", CENTS, kind="proto", encoding="binary")
+        await client.call("POST", "/broker/topics/t/produce", b"\x08\x05", ok=200)
+        await put(client, "q", COPY | change)
+        await until_read(client, "q")
+        assert await exported(client, (COPY | change)["into"]["topic"]) == [{name: 5}]
+
+
+@pytest.mark.parametrize(("schema", "encoding"), [(CENTS.replace("total_", ""), "binary"), (CENTS, "json")], ids=["same", "json"])
+async def test_a_copy_that_keeps_the_names_of_protobuf_fields_needs_no_choice(schema, encoding) -> None:
+    async with running() as client:
+        await checked(client, "t", schema, kind="proto", encoding=encoding)
+        assert (await put(client, "q", COPY))["created"] is True
+
+
+async def test_a_deployment_can_repeat_a_copy_that_renames_protobuf_fields() -> None:
+    async with running() as client:
+        await checked(client, "t", CENTS, kind="proto", encoding="binary")
+        stored = OWN_DECODE | {"encoding": "binary", "framing": "none"}
+        await put(client, "q", COPY | {"source": {"topic": "t", "decode": stored}})
+        assert (await put(client, "q", COPY))["created"] is False
+
+
 async def test_join_row_fields_are_checked_against_the_schema() -> None:
     fields = [("key", "string"), ("key_parts", {"type": "array", "items": "string"}), ("left_ts_ms", "long")]
     side = {"type": "record", "name": "S", "fields": [{"name": "n", "type": "long"}]}
