@@ -79,7 +79,7 @@ class FieldColumn:
     def _is_missing(self, cell: str) -> bool:
         if cell == "NaN" and self._kind == "number":  # a value that the field can hold
             return self._missing == "null"
-        return not cell or (self._missing != "text" and cell.lower() in MARKERS)
+        return not cell or cell.lower() in MARKERS
 
     def is_text(self) -> bool:
         return self._kind in _TEXTS
@@ -104,11 +104,14 @@ class FieldColumn:
 
     def reader(self) -> ColumnReader:
         if self._kind == "required text":
-            return lambda cells: [cell or "" for cell in cells]  # ``""`` has a type of its own, which JSON's encoder rejects
+            return list
         return lambda cells: [cell or None for cell in cells]
 
 
 class _BytesColumn(FieldColumn):
+    def _is_missing(self, cell: str) -> bool:
+        return not cell if self._missing == "text" else super()._is_missing(cell)
+
     def observe(self, cells: Sequence[str], lines: Sequence[int]) -> None:
         for line, cell in zip(lines, cells, strict=True):
             if self._missing is None and cell.lower() in _BASE64_MARKERS:

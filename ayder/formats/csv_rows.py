@@ -9,9 +9,10 @@ semicolons, tabs and ``sep=;`` line that Excel writes in locales with a decimal 
 
 Blanks around a cell are *padding*, and are removed. Blanks inside its quotes are part of a text, but not of a number.
 
-PostgreSQL writes ``""`` for an empty text and nothing for null, and a schema's field that can hold both keeps them apart. But a
-program that quotes every cell also writes null as ``""``. So in a file that quotes even its column names, that cell is
-ambiguous, and is rejected unless the request says which it is.
+In the column of a schema's text field, ``""`` is an empty text, as PostgreSQL writes it, and an empty cell is *missing*. But a
+program that quotes every cell writes both as ``""``. So if the first column name is in quotes, and the two would give different
+results, the cell is rejected unless the request says which it is. They differ if the field allows null, and in an otherwise
+empty row, which is skipped.
 """
 
 from __future__ import annotations
@@ -21,7 +22,7 @@ import io
 import re
 import sys
 from collections import Counter
-from collections.abc import Callable, Container, Generator, Iterator, Mapping, Sequence
+from collections.abc import Callable, Generator, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from functools import partial
 from itertools import chain, islice, product, repeat
@@ -111,21 +112,18 @@ def csv_objects(
         lines_before = 0
     kinds = kinds or {}
     has_empty_texts = missing != "null" and any(kind in _WITH_EMPTY_TEXT for kind in kinds.values()) and '""' in text
-    is_ambiguous = has_empty_texts and missing is None and text.lstrip(f"{_BLANKS}{delimiter}\r\n").startswith('"')
-    read_rows = partial(
-        _Rows, text, delimiter, lines_before, meter, finds_empty_quotes=has_empty_texts, skips_empty_quotes=is_ambiguous
-    )
+    read_rows = partial(_Rows, text, delimiter, lines_before, meter, finds_empty_quotes=has_empty_texts)
     source = read_rows()
-    names, blocks = _table(source, max_rows)
-    column_kinds = [kinds.get(name, kinds.get(ANY_COLUMN)) for name in names]
+    names, column_kinds, blocks = _table(source, max_rows, kinds)
+    if has_empty_texts and missing is None and text.lstrip(f"{_BLANKS}{delimiter}\r\n").startswith('"'):
+        blocks = _rejecting_ambiguous_quotes(blocks, names, column_kinds)
     columns = [
         Column(name, is_strict=decimals == "json", drops_markers=missing != "text")
         if kind is None or kind == "text or other"
         else field_column(name, kind, missing)
         for name, kind in zip(names, column_kinds, strict=True)
     ]
-    text_positions = [position for position, kind in enumerate(column_kinds) if has_empty_texts and kind in MAY_BE_EMPTY_TEXT]
-    _settle_columns(columns, blocks, source, decimals, frozenset(text_positions if is_ambiguous else ()))
+    _settle_columns(columns, blocks, source, decimals)
     warnings = [warning for column in columns for warning in column.warnings()]
     for warning in warnings[:_MAX_WARNINGS]:
         warn(warning)
@@ -133,10 +131,23 @@ def csv_objects(
         warn(f"there are {len(warnings) - _MAX_WARNINGS} more warnings like these")
 
     readers = list(map(_reader_of, columns))
-    for position in text_positions:
+    for position in source.text_positions:
         readers[position] = partial(_with_empty_texts, readers[position])
-    _, blocks = _table(read_rows(), max_rows)
+    _, _, blocks = _table(read_rows(), max_rows, kinds)
     return _objects(blocks, names, readers, on_row)
+
+
+def _rejecting_ambiguous_quotes(blocks: Iterator[_Block], names: list[str], kinds: list[FieldKind | None]) -> Iterator[_Block]:
+    """Pass the blocks on, but raise ``FieldMismatch`` for a ``""`` that would give another result if it were missing."""
+    problem = "could be missing or an empty text: pass missing=null for the first, or missing=text for the second"
+    for block in blocks:
+        for line, row in zip(block.lines, block.rows, strict=True):
+            if _EmptyQuotes in map(type, row):
+                ambiguous_kinds = MAY_BE_EMPTY_TEXT if _has_content(row) else _WITH_EMPTY_TEXT
+                for name, kind, cell in zip(names, kinds, row, strict=True):
+                    if type(cell) is _EmptyQuotes and kind in ambiguous_kinds:
+                        raise FieldMismatch(name, line, '""', problem)
+        yield block
 
 
 def _reader_of(column: Column | FieldColumn) -> ColumnReader:
@@ -153,19 +164,12 @@ def _stripped(cells: Sequence[str]) -> list[str]:
 
 
 def _settle_columns(
-    columns: Sequence[Column | FieldColumn],
-    blocks: Iterator[_Block],
-    source: _Rows,
-    decimals: Decimals | None,
-    rejecting_empty_quotes: Container[int],
+    columns: Sequence[Column | FieldColumn], blocks: Iterator[_Block], source: _Rows, decimals: Decimals | None
 ) -> None:
     """Show all rows to the columns, and give them the number format. Raise ``ValueError`` for an ambiguous cell."""
     finder = ClueFinder(source.delimiter)
     for block in blocks:
         for position, (column, written) in enumerate(zip(columns, block.columns, strict=True)):
-            if position in rejecting_empty_quotes and _EmptyQuotes in (types := list(map(type, written))):
-                problem = "could be missing or an empty text: pass missing=null for the first, or missing=text for the second"
-                raise FieldMismatch(column.name, block.lines[types.index(_EmptyQuotes)], '""', problem)
             cells = _stripped(written)
             column.observe(cells, block.lines)
             if decimals is None:
@@ -216,26 +220,17 @@ class _Rows:
     ``csv.reader`` does not say which cells were quoted. So ``_PADDING_MARK`` is put between a blank and the delimiter or line
     break next to it. A cell that then starts or ends with the mark had no quotes, because a quote would have come in between.
     With ``finds_empty_quotes``, the mark is also put before a ``""`` between delimiters, so that the reader keeps those quotes.
-    Such a cell is a value, so its row is not blank, unless the caller ``skips_empty_quotes``.
 
     ``csv.reader`` holds the GIL until it has parsed a whole line, so a long line is passed to it in pieces that end after a
     delimiter. If a piece ends inside a quoted cell, the reader continues with the next one. Otherwise it returns the cells so far
     as if they were a row, and ``_rows`` joins these partial rows.
     """
 
-    def __init__(
-        self,
-        text: str,
-        delimiter: str,
-        lines_before: int,
-        meter: WorkMeter,
-        *,
-        finds_empty_quotes: bool,
-        skips_empty_quotes: bool,
-    ) -> None:
+    def __init__(self, text: str, delimiter: str, lines_before: int, meter: WorkMeter, *, finds_empty_quotes: bool) -> None:
         self.delimiter = delimiter
-        self._finds_empty_quotes = finds_empty_quotes
-        self._skips_empty_quotes = skips_empty_quotes
+        self.finds_empty_quotes = finds_empty_quotes
+        self.text_positions = frozenset[int]()
+        """The columns in which ``""`` is a value, so that its row is not blank. They are known after the header."""
         self.has_quoted_list = False
         """Whether the text so far has a cell such as ``"2,2"``."""
         self.meter = meter
@@ -285,7 +280,7 @@ class _Rows:
             marked = marked.replace(blank + end, blank + _PADDING_MARK + end)
         if any(blank in chunk for blank in self._blanks.lstrip(" ")):
             marked = self._before_leading_blanks.sub(_PADDING_MARK, marked)
-        if self._finds_empty_quotes:
+        if self.finds_empty_quotes:
             marked = self._empty_quotes.sub(rf"\1{_MARKED_QUOTES}", marked)
         self._has_marks = self._has_marks or len(marked) > len(chunk)
         self.meter.spend(len(marked) - len(chunk))
@@ -310,13 +305,17 @@ class _Rows:
                 row[:0] = earlier
                 earlier = []
                 _require_width(row)
-            if row[0].strip() or self._has_content(row):
+            if row[0].strip() or _has_content(row) or self._has_empty_text(row):
                 yield row
 
-    def _has_content(self, row: list[str]) -> bool:
-        if any(map(str.strip, row)) or " " in "".join(row):
-            return True
-        return not self._skips_empty_quotes and _EmptyQuotes in map(type, row)
+    def _has_empty_text(self, row: list[str]) -> bool:
+        return self.finds_empty_quotes and any(
+            type(cell) is _EmptyQuotes and position in self.text_positions for position, cell in enumerate(row)
+        )
+
+
+def _has_content(row: list[str]) -> bool:
+    return any(map(str.strip, row)) or " " in "".join(row)
 
 
 def _without_padding(cell: str) -> str:
@@ -340,17 +339,23 @@ class _Block(NamedTuple):
 
     lines: list[int]
     """The number of each row's last line."""
+    rows: list[list[str]]
     columns: Iterator[Sequence[str]]
     """The cells of each column, without padding."""
 
 
-def _table(source: _Rows, max_rows: int) -> tuple[list[str], Iterator[_Block]]:
-    """Return the column names, and an iterator over the data rows."""
+def _table(
+    source: _Rows, max_rows: int, kinds: Mapping[str, FieldKind]
+) -> tuple[list[str], list[FieldKind | None], Iterator[_Block]]:
+    """Return the name and the kind of each column, and an iterator over the data rows."""
     rows = islice(source, min(max_rows + 1, sys.maxsize))
     with _naming_line(source):
         first = next(rows, None)
         names = [] if first is None else _header(first)
-    return names, _blocks(source, rows, names)
+    column_kinds = [kinds.get(name, kinds.get(ANY_COLUMN)) for name in names]
+    if source.finds_empty_quotes:
+        source.text_positions = frozenset(position for position, kind in enumerate(column_kinds) if kind in _WITH_EMPTY_TEXT)
+    return names, column_kinds, _blocks(source, rows, names)
 
 
 def _blocks(source: _Rows, rows: Iterator[list[str]], names: list[str]) -> Iterator[_Block]:
@@ -367,7 +372,7 @@ def _blocks(source: _Rows, rows: Iterator[list[str]], names: list[str]) -> Itera
                 block.append(row)
         if not block:
             return
-        yield _Block(lines, _columns(block, source.meter))
+        yield _Block(lines, block, _columns(block, source.meter))
 
 
 def _columns(rows: list[list[str]], meter: WorkMeter) -> Iterator[Sequence[str]]:

@@ -107,7 +107,29 @@ def test_empty_quotes_beside_an_optional_text_have_a_value_in_every_kind_of_fiel
 def test_a_row_with_only_an_empty_text_is_kept(kind):
     assert list(csv_objects(b'a\n""\n\nx\n', 9, kinds={"a": kind})) == [b'{"a":""}', b'{"a":"x"}']
     assert list(csv_objects(b'a,b\n"",\n,\n', 9, kinds={"a": kind})) == [b'{"a":"","b":null}']
-    assert list(csv_objects(b'"a","b"\n"",""\n', 9, kinds={"a": kind})) == []  # a blank row, with every cell in quotes
+
+
+@pytest.mark.parametrize("kind", [None, *get_args(FieldKind)])
+def test_empty_quotes_make_a_row_only_in_a_field_that_can_hold_an_empty_text(kind):
+    rows = csv_objects(b'a,b\n"",\n', 9, kinds={"a": kind, "b": "optional text"})
+    assert list(rows) == ([b'{"a":"","b":null}'] if kind in {"required text", *MAY_BE_EMPTY_TEXT} else [])
+
+
+@pytest.mark.parametrize("kind", ["optional text", "required text"])
+def test_a_row_of_empty_quotes_under_quoted_names_needs_the_request_to_choose(kind):
+    def read_rows(missing):
+        return list(csv_objects(b'"",""\n"a","b"\n"",""\n', 9, kinds={"a": kind, "b": "number"}, missing=missing))
+
+    with pytest.raises(ValueError, match=r"line 3: column 'a': .* missing=null"):
+        read_rows(None)
+    assert read_rows("null") == []
+    assert read_rows("text") == [b'{"a":"","b":null}']
+
+
+@pytest.mark.parametrize("kind", ["number", "integer", "boolean", "date", "millis"])
+def test_a_file_of_r_keeps_its_empty_texts_beside_its_missing_values(kind):
+    rows = csv_objects(b'"a","b"\n"",NA\n', 9, kinds={"a": "optional text", "b": kind}, missing="text")
+    assert list(rows) == [b'{"a":"","b":null}']
 
 
 def written(rows, delimiter, quotes):
