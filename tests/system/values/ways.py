@@ -153,7 +153,15 @@ def join(topic):
 
 
 def _start_stream(topic, name):
-    topic.client.api("PUT", f"/streams/{name}", {"source": {"topic": topic.name}, "into": {"topic": name}})
+    query = {"source": {"topic": topic.name}, "into": {"topic": name}}
+    try:
+        topic.client.api("PUT", f"/streams/{name}", query)
+    except Invalid as error:
+        if "proto_names" not in str(error):
+            raise
+        # The manual's way to accept Protobuf's JSON names.
+        decode = {"type": "proto", "schema": topic.setting["name"], "follow": "topic", "fallback": True, "apply_defaults": True}
+        topic.client.api("PUT", f"/streams/{name}", query | {"source": {"topic": topic.name, "decode": decode}})
     _wait_for_stream(topic, name)
 
 
