@@ -17,6 +17,7 @@ ALLOWED = {
     "qemu-aarch64 is not installed": "Only the ARM64 node needs it. Golden files fix the formats for every machine.",
     "LogStore, because it lacks": "The conformance tests of an optional protocol apply only to the stores that have it.",
     "the release does not have this example": "An example that is new in this release has no earlier version to run.",
+    "a prefix of a key that does not fit in the URL": "Plain HTTP cannot send that key. The clients' cases cover it.",
     "the store does not survive a restart": "A member's log in memory has nothing to reopen.",
     "the page cache is the disk": "The test does not apply if the temporary directory is in memory.",
     "a first election needed a second term": "By chance, the cluster did not reach the state that the test is about.",

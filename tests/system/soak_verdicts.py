@@ -76,9 +76,11 @@ class Verdicts:
 
     def _read_digest(self, part: str) -> str:
         """Digest the files of a part whether or not they are committed, but none that a build writes."""
-        command = ["git", "ls-files", "-z", "--cached", "--others", "--exclude-standard", "--", part, ":!*.md"]
-        names = subprocess.check_output(command, cwd=self._root, text=True).split("\0")
-        return _hash({name: _code(self._root / name) for name in sorted(names) if (self._root / name).is_file()})
+        command = ["git", "ls-files", "-z", "--cached", "--others", "--exclude-standard", "--", part]
+        listed = subprocess.check_output(command, cwd=self._root, text=True).split("\0")
+        # With the pathspec ":!*.md", git 2.39 would leave out every tracked file of a nested directory.
+        names = sorted(name for name in listed if not name.endswith(".md") and (self._root / name).is_file())
+        return _hash({name: _code(self._root / name) for name in names})
 
 
 def _code(path: Path) -> str:

@@ -187,12 +187,17 @@ def double(number):
         ("tests/test_log.py", MODULE, []),
     ],
 )
-def test_a_verdict_ends_with_a_change_to_the_code_of_the_core_or_of_its_subject(name, text, repeated, tmp_path):
+@pytest.mark.parametrize("is_tracked", [False, True])
+def test_a_verdict_ends_with_a_change_to_the_code_of_the_core_or_of_its_subject(name, text, repeated, is_tracked, tmp_path):
     jobs = [Search("http", "recorder http", 0, subject=("ayder/http",)), Search("other", "recorder other", 0)]
     edit(tmp_path, ".gitignore", "ignored")
     edit(tmp_path, "ayder/raft/log.py", MODULE)
+    if is_tracked:
+        subprocess.run(["git", "add", "."], cwd=tmp_path, check=True)
     new_run(tmp_path).run_lane(jobs)
     edit(tmp_path, name, text)
+    if is_tracked:
+        subprocess.run(["git", "add", "."], cwd=tmp_path, check=True)
     new_run(tmp_path).run_lane(jobs)
     assert ran(tmp_path).split() == repeated
 
