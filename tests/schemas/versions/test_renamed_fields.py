@@ -111,7 +111,9 @@ def message(field):
 async def test_a_protobuf_field_in_json_is_renamed_with_json_name_and_keeps_its_values(json_name, framing):
     async with running() as client:
         await create(client, message("int32 unit_price = 1"), "proto", encoding="json", framing=framing)
-        await put(client, "q", {"source": {"topic": "t"}, "into": {"topic": "out"}})
+        json_names = {"decode": {"type": "proto", "schema": "s", "follow": "topic", "fallback": True, "apply_defaults": True}}
+        source = {"topic": "t"} | (json_names if framing == "confluent" else {})
+        await put(client, "q", {"source": source, "into": {"topic": "out"}})
         await send(client, {"unit_price": 1})
         await send(client, {"unitPrice": 2})
         refusal = await register(client, "s", message("int32 price = 1"), kind="proto", ok=409)

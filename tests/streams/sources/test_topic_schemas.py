@@ -95,7 +95,8 @@ async def test_protobuf_fields_have_json_names_unless_the_request_asks_for_the_s
         await binary(client, "pay", 'syntax = "proto3"; message Pay { int64 txn_id = 1; }', "proto")
         await send(client, "pay", b"\x08\x05")
         assert (await ask(client, "pay"))["rows"] == [{"txnId": 5}]
-        assert (await put(client, "s", COPY, query="?dry_run=1"))["rows"][0]["value"] == {"txnId": 5}
+        source = {"topic": "pay", "decode": {"type": "proto", "schema": "pay"}}
+        assert (await put(client, "s", {**COPY, "source": source}, query="?dry_run=1"))["rows"][0]["value"] == {"txnId": 5}
         source = {"topic": "pay", "decode": {"type": "proto", "schema": "pay", "proto_names": True}}
         query = {"source": source, "transform": {"emit_rows": 9}}
         assert (await client.post("/broker/query", query))["rows"] == await exported(client) == [{"txn_id": 5}]
