@@ -69,7 +69,10 @@ class Disk:
         return Lost(**self._do("cut", keep=keep, seed=seed))
 
     def fail_syncs(self, count: int) -> None:
-        """Make the next ``count`` file syncs fail with EIO and lose the data that they covered."""
+        """Make the next ``count`` syncs of changed files fail with EIO and lose the data that they covered.
+
+        The scrubber syncs files that are already durable, and takes an error there for damage, so the node would keep running.
+        """
         self._do("fail_syncs", count=count)
 
     def delay_syncs(self, least_s: float, most_s: float) -> None:

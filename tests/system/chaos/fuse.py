@@ -223,7 +223,7 @@ class Mount:
 
     # -- syncs ------------------------------------------------------------------------------------------------------
     def _fsync(self, inode: int, unique: int, _body: memoryview) -> object:
-        if self._fail_syncs:
+        if self._fail_syncs and self._disk.file(inode).pending:
             self._fail_syncs -= 1
             self._disk.fail_sync(inode)
             raise OSError(errno.EIO, "the disk failed")
