@@ -44,6 +44,7 @@ PROCESS_TESTS = ("tests/system/limits", "tests/system/chaos")
 REST_OF_SLOW_TIER = "-m '(slow or chaos) and not (soak or extra or smoke or hypothesis)' " + " ".join(
     f"--ignore={path}" for path in (*HTTP_TESTS, *PROCESS_TESTS)
 )
+OTHER_SOAK_TESTS = f"{PYTEST} --numprocesses 4 -m 'soak and not chaos'"
 EXTRA_CASES = "-m 'extra and not (soak or hypothesis)'"
 
 CORE = ("ayder/raft", "ayder/storage", "ayder/kv", "ayder/broker/state", "ayder/streams/continuous")
@@ -65,7 +66,9 @@ IN_ONE_THREAD = (
     Search("simulated clusters on slow links", "tests.system.sim --links --minutes {minutes}", 1),
     Search("simulated clusters on stale directories", "tests.system.sim --restore --minutes {minutes}", 1),
     Search("every branch of the Raft rules", "tests.system.sim.branches", 0),
-    Search("other soak tests", f"{PYTEST} --numprocesses 4 -m 'soak and not chaos' {IGNORE_OWN_SEARCHES}", 0),
+    # A verdict is committed, but progress is not. Together these two would take longer than a run.
+    Search("other soak tests of the system", f"{OTHER_SOAK_TESTS} tests/system {IGNORE_OWN_SEARCHES}", 0),
+    Search("other soak tests of the parts", f"{OTHER_SOAK_TESTS} --ignore=tests/system", 0),
     Search("aging, fresh seeds", f"{PYTEST} -m 'soak and not chaos' {AGING}", 0),
     Search("large state at full size", f"{PYTEST} -m soak {SIZE}", 0),
     Search("every cell of the damage table", "tests.system.damage", 0, subject=("ayder/broker/local_state",)),
