@@ -229,8 +229,15 @@ class Checker:
                 keeps_order = send.traits["holds_commits"] if sender.inputs else not send.traits["shared"]
                 follows_loss = any(map(is_at_risk, unreported_before(send) if sender.inputs else sender.sends))
                 may_be_dropped = (keeps_order and follows_loss) or (sender.inputs and self.may_be_void(sender))
-                if was_accepted(send) and not may_be_dropped:
+                if was_accepted(send) and not may_be_dropped and not self.may_keep_order_between_calls(send):
                     yield f"{send} of {sender}"
+
+    def may_keep_order_between_calls(self, send):
+        """Return whether a Python visitor may have sent this record while no call ran, after one whose error it has not had."""
+        calls = [call for call in self.ledger.calls if call.process == send.sender.process]
+        if not self.is_python or any(call.began < send.began and send.ended < call.ended for call in calls):
+            return False
+        return send.traits["holds_commits"] and any(map(is_at_risk, unreported_before(send)))
 
     def needless_repeats(self):
         for call in self.ledger.calls:
