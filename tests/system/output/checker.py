@@ -157,7 +157,8 @@ class Checker:
         """Return whether the call has had this record's error, if it had one. One error cannot be told from another's."""
         rivals = [other for other in self.risks(call) if other.producer == send.producer and other is not send]
         if send.sender is call:
-            return bool(errors_after(call, send)) and all(rival.sender is call for rival in rivals)
+            has_had_error = any(not error.is_in_other_thread for error in errors_after(call, send))
+            return has_had_error and all(rival.sender is call for rival in rivals)
         return not rivals and any(not error.record and error.began > send.ended for error in errors_after(call, send))
 
     def may_have_lost_output(self, call):

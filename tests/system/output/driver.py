@@ -166,6 +166,7 @@ class Sender:
         else:
             async with anyio.create_task_group() as tasks:
                 tasks.start_soon(self.perform, step["steps"])
+        note("joined", sender=self.id)
 
     async def do_visit(self, step):
         visitor = Sender()

@@ -5,6 +5,7 @@
 ``begin``, ``end``   A handler starts and ends its script. A *run* is one call of ``run``, ``consume`` or the like
 ``send``, ``flush``  A sender is about to do this. The end of a producer's block is a ``flush``
 ``ok``, ``error``    How that sender's operation has ended
+``joined``           In Python, that operation has run in another thread or task, with the sender's context
 ``transaction``      A call is about to finish its inputs in a transaction
 ``exit``             A run has ended before it was stopped, and is started again
 ``kill``             This process is about to be killed
@@ -62,6 +63,7 @@ class Operation:
     rejected: bool = False
     awaited: bool = False
     """Whether this ``send`` has waited until its record was stored."""
+    is_in_other_thread: bool = False
 
     def __str__(self):
         return f"record {self.record} (line {self.began})" if self.record else f"flush (line {self.began})"
@@ -99,6 +101,8 @@ class Ledger:
                 sender.outcome = event["outcome"]
             case "transaction":
                 sender.has_transaction = True
+            case "joined":
+                sender.operations[-1].is_in_other_thread = True
             case "send":
                 details = {name: event[name] for name in ("record", "rejected", "awaited")}
                 sender.operations.append(Operation(sender, event["producer"], time, traits=producers[event["name"]], **details))

@@ -30,6 +30,8 @@ HISTORIES = [
     ("worker", "a1 begin; a1 bad; a1 dropped; a1 flush error; a1 good; a1 end", None),
     ("worker", "a1 begin; a1 bad logs; a1 end; b1 begin; b1 flush logs error; b1 end", "foreign error"),
     ("worker", "a1 begin; a1 bad logs; a1 dropped logs; a1 end", "needless drop"),
+    ("worker", "a1 begin; a1 bad; a1 dropped error; a1 end; a2 begin; a2 end", "needless repeat"),
+    ("worker", "a1 begin; a1 bad; a1 dropped error; a1 joined; a1 end; a2 begin; a2 end", None),
     ("worker", "a1 begin; a1 end; v bad; v dropped; v flush error", None),
     ("worker", "a1 begin; a1 end; v bad; v flush error; v dropped", "needless drop"),
     ("worker", "a1 begin; v bad; v dropped; a1 end; a2 begin; a2 end", "needless drop"),
@@ -52,7 +54,7 @@ def events_of(runner, number, words):
             return []
         case [event]:
             return [{"event": event, "runner": runner, "run": "run", "reason": ""}]
-        case [sender, "begin" | "end" as event]:
+        case [sender, "begin" | "end" | "joined" as event]:
             return [{"event": event, "sender": sender, "inputs": [sender[0]], "run": "run", "driver": 1, "outcome": "returned"}]
         case [sender, action, *rest]:
             name = next((word for word in rest if word in PRODUCERS), "shared")
