@@ -11,6 +11,7 @@ import pytest
 
 from tests.support.mirroring import NOTES, deployed
 from tests.support.soak import in_soak
+from tests.support.waiting import wait_for
 
 pytestmark = pytest.mark.slow
 
@@ -93,6 +94,8 @@ class Sequence:
         self.deployment.replace_node(from_backup=True)
 
     def delete_topic(self):
+        # An empty table equals its copy even before the mirror has created the topic.
+        wait_for(lambda: "customers" in self.deployment.ayder.topics(), "the mirror did not create its topic")
         self.deployment.ayder.topic("customers").delete()
 
     def recreate_topic(self):
