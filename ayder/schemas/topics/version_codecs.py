@@ -171,6 +171,8 @@ class VersionCodecs:
     async def _build(self, writer: Registered, decode: Decode, options: ReadOptions, result: SchemaContent) -> Candidate:
         """Build the candidate that decodes the writer's values to the schema ``result``. Raises ``SpecRefused``."""
         decode = structs.replace(decode, type=result.type, writer_schema_text=None)
+        if result.type == "avro":  # the reader may be Protobuf
+            decode = structs.replace(decode, message=None, proto_names=False)
         if needs_writer(decode) and result != writer.content:
             decode = structs.replace(decode, writer_schema_text=writer.content.text)
         if has_names_in_values(decode) and result.text == writer.content.text and result != writer.content:

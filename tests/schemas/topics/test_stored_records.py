@@ -80,6 +80,17 @@ async def test_records_of_every_setting_are_read_under_every_other(settings):
         await check_every_path(client, stored, [*expected, {"qty": 1}])
 
 
+@pytest.mark.parametrize("option", [{"proto_names": True}, {"message": "M"}])
+async def test_an_option_for_protobuf_does_not_hide_earlier_avro_records(option):
+    async with running() as client:
+        await create(client, PRICED)
+        await send(client, ORDER)
+        await register(client, "p", SCHEMAS["proto"][1], kind="proto")
+        await set_schema(client, name="p")
+        await send(client, ORDER)
+        assert (await query(client, type="proto", schema="p", follow="topic", **option))["rows"] == [ORDER, ORDER]
+
+
 async def test_explicit_options_ignore_earlier_settings():
     async with running() as client:
         await create(client, PRICED)
