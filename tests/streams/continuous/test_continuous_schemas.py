@@ -161,12 +161,76 @@ async def test_a_copy_that_keeps_the_names_of_protobuf_fields_needs_no_choice(sc
         assert (await put(client, "q", COPY))["created"] is True
 
 
+async def test_a_copy_keeps_the_name_of_a_protobuf_field_that_is_added_later() -> None:
+    first = CENTS.replace("total_", "")
+    async with running() as client:
+        await checked(client, "t", first, kind="proto", encoding="binary")
+        await put(client, "q", COPY)
+        assert (await put(client, "q", COPY))["created"] is False
+        await register(client, "t", first.replace("}", "int32 tax_cents = 2; }"), kind="proto")
+        await client.call("POST", "/broker/topics/t/produce", b"\x08\x05\x10\x02", ok=200)
+        await until_read(client, "q")
+        assert await records(client, "out") == [{"cents": 5, "tax_cents": 2}]
+
+
 async def test_a_deployment_can_repeat_a_copy_that_renames_protobuf_fields() -> None:
     async with running() as client:
         await checked(client, "t", CENTS, kind="proto", encoding="binary")
         stored = OWN_DECODE | {"encoding": "binary", "framing": "none"}
         await put(client, "q", COPY | {"source": {"topic": "t", "decode": stored}})
         assert (await put(client, "q", COPY))["created"] is False
+
+
+@pytest.mark.parametrize("query", ["", "?dry_run=1"])
+async def test_a_copy_of_a_topic_that_has_lost_its_protobuf_schema_is_refused(query) -> None:
+    async with running() as client:
+        await checked(client, "t", CENTS, kind="proto", encoding="binary")
+        await client.call("POST", "/broker/topics/t/produce", b"\x08\x05", ok=200)
+        await client.call("DELETE", "/broker/topics/t/schema", ok=200)
+        assert "'total_cents' as 'totalCents'" in (await put(client, "q", COPY, ok=400, query=query))["message"]
+
+
+async def test_a_source_gets_a_protobuf_schema_only_if_its_copies_keep_their_names() -> None:
+    binary = {"name": "cents", "encoding": "binary"}
+    async with running() as client:
+        await register(client, "cents", CENTS, kind="proto")
+        await produce(client, "t", {"total_cents": 4})
+        await put(client, "q", COPY)
+        await until_read(client, "q")
+
+        error = await client.call("PUT", "/broker/topics/t/schema", binary, ok=409)
+        assert "query 'q' would have the field 'total_cents' as 'totalCents'" in error.json()["message"]
+        assert "schema" not in await client.get("/broker/topics/t")
+
+        await client.call("PUT", "/broker/topics/out/schema", binary | {"encoding": "json"}, ok=200)
+        await client.call("PUT", "/broker/topics/t/schema", binary, ok=200)
+        await client.call("POST", "/broker/topics/t/produce", b"\x08\x05", ok=200)
+        await until_read(client, "q")
+        assert await exported(client, "out") == [{"total_cents": 4}, {"total_cents": 5}]
+
+        # A query that already renames, as one of an earlier release may, does not stop a deployment from being repeated.
+        await client.call("DELETE", "/broker/topics/out/schema", ok=200)
+        await client.call("PUT", "/broker/topics/t/schema", binary, ok=200)
+
+
+@pytest.mark.sampled
+@pytest.mark.parametrize(
+    ("change", "topic", "encoding"),
+    [
+        ({}, "t", "json"),
+        ({}, "other", "binary"),
+        ({"transform": {"left_fields": ["total_cents"]}}, "t", "binary"),
+        ({"into": {"kv": {"namespace": "latest"}, "by_record_key": True}}, "t", "binary"),
+    ],
+)
+async def test_a_query_that_renames_nothing_does_not_stop_a_change_of_schema(change, topic, encoding) -> None:
+    async with running() as client:
+        await register(client, "cents", CENTS, kind="proto")
+        await produce(client, "t", {"total_cents": 4})
+        await produce(client, "other", {"total_cents": 4})
+        await put(client, "q", COPY | change)
+        changed = await client.call("PUT", f"/broker/topics/{topic}/schema", {"name": "cents", "encoding": encoding}, ok=200)
+        assert changed.json()["changed"] is True
 
 
 async def test_join_row_fields_are_checked_against_the_schema() -> None:
