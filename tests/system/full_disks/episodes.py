@@ -222,9 +222,19 @@ class Run:
         await cluster.start(name)
         has_caught_up = await self.go_on(30, lambda: cluster.has_caught_up(name))
         assert (len(cluster.snapshots[name]), cluster.log_deletions[name]) == before, f"{name} needed a snapshot after a restart"
-        # The runbook's limit: the others had space for new data, which has used up this member's reserve.
-        is_outgrown = self.data.accepted_bytes > accepted_bytes and cluster.running[name].node.driver.cannot_store_entries
-        assert has_caught_up or is_outgrown, f"{name} does not catch up after a restart"
+        if not has_caught_up:  # the runbook's limit: the others had space for new data, and this member has not
+            is_outgrown = self.data.accepted_bytes > accepted_bytes and await self.is_out_of_space(name)
+            assert is_outgrown, f"{name} does not catch up after a restart"
+
+    async def is_out_of_space(self, name):
+        """Return whether a member has used up its reserve, or rightly says that a snapshot cannot fit on its disk."""
+        cluster = self.cluster
+        if cluster.running[name].node.driver.cannot_store_entries:
+            return True
+        reserve_bytes = cluster.leader.node.broker.store.reserve.held_bytes
+        leader_bytes = shutil.disk_usage(cluster.disks / cluster.leader_name).used - reserve_bytes
+        readiness = await cluster.clients[name].call("GET", "/ready")
+        return leader_bytes > cluster.disk_bytes[name] and b"disk space for a snapshot" in readiness.body
 
     async def replace_disk(self, name):
         """Give a member an empty disk that is as large as the leader's, and a slow link."""
