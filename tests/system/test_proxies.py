@@ -100,7 +100,10 @@ class Http2Client:
         while len(found) < count:
             data = self._socket.recv(1 << 16)
             assert data, "the proxy closed the connection"
-            responses = [event for event in self._state.receive_data(data) if isinstance(event, h2.events.ResponseReceived)]
+            events = self._state.receive_data(data)
+            # Such a request gets no response, and the heartbeats of other streams would keep the socket from timing out.
+            assert not [event for event in events if isinstance(event, h2.events.StreamReset) and event.error_code]
+            responses = [event for event in events if isinstance(event, h2.events.ResponseReceived)]
             found += [int(dict(response.headers)[b":status"]) for response in responses]
             self._socket.sendall(self._state.data_to_send())
         return found
