@@ -25,7 +25,7 @@ from uuid import UUID
 
 from ayder.client.typed import scalars
 from ayder.client.typed.annotations import ClassField, class_fields, item_annotation, members, only_member, value_members
-from ayder.client.typed.instances import convert
+from ayder.client.typed.instances import finished_member
 
 Type: TypeAlias = list[Any]
 """A kind, followed by its arguments."""
@@ -224,7 +224,7 @@ class Exporter:
             if len(matching) == 1:
                 exported = self.export(value, branches[name], matching[0])
                 try:
-                    return convert(exported, matching[0])
+                    return finished_member(exported, matching[0])
                 except ValueError as error:
                     raise Unreadable(error) from None
         return self.export(value, branches[name], annotation)

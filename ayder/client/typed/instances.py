@@ -16,6 +16,22 @@ from ayder.client.typed.model_aliases import parsed_with_input_names
 from ayder.client.typed.values import as_value_error, declared_fields, decode, decode_nested_model, is_model, models_in
 
 
+class _FinishedList(list[Any]):
+    """A list that is already the value of a union, unlike one whose items must still be converted."""
+
+
+class _FinishedDict(dict[Any, Any]):
+    """Likewise a dict, which could otherwise be taken for the fields of a class."""
+
+
+def finished_member(exported: Any, member: Any) -> Any:
+    """Convert a value to one member of a union, which ``convert`` then keeps. Raises ``ValueError``."""
+    value = convert(exported, member)
+    if type(value) is list:
+        return _FinishedList(value)
+    return _FinishedDict(value) if type(value) is dict else value
+
+
 def convert(exported: Any, into: Any) -> Any:
     """Raises ``ValueError``."""
     try:
@@ -32,7 +48,9 @@ def convert(exported: Any, into: Any) -> Any:
 
 def _convert_parts(exported: Any, into: Any) -> Any:
     """Convert one level of a type that msgspec does not support as a whole."""
-    if type(exported) in members(into):
+    if isinstance(exported, _FinishedList | _FinishedDict):
+        return exported.copy()  # a plain one
+    if type(exported) in (tuple, set, frozenset, *members(into)):  # parsed JSON has none of the first three
         return exported
     allowed = value_members(into)
     if len(allowed) == 1 and allowed[0] is not into:

@@ -3,6 +3,7 @@
 import dataclasses
 import enum
 import json
+import math
 import pickle
 from datetime import UTC, date, datetime, timedelta, timezone
 from decimal import Decimal
@@ -163,6 +164,32 @@ def test_a_decoded_union_of_one_type_names_its_branch():
     record = avro({"x": "1969-12-31"}, x={"type": DATE_OR_LONG[1:]}, n={"type": "long", "default": 7})
     decoded = dataclasses.replace(record, _value_type=as_decoded(record._value_type, {"x": "int"}))
     assert decoded.json(holder(x=date, n=int)).n == 7
+
+
+@dataclasses.dataclass
+class Point:
+    x: int
+
+
+class Colour(enum.Enum):
+    RED = "RED"
+
+
+MAYBE_DOUBLE = ["null", "double"]
+
+
+@pytest.mark.parametrize(
+    ("branch", "sent", "kind", "expected"),
+    [
+        ({"type": "map", "values": MAYBE_DOUBLE}, {"map": {"a": "Infinity"}}, dict[str, float | None], {"a": math.inf}),
+        ({"type": "array", "items": MAYBE_DOUBLE}, {"array": ["Infinity"]}, list[float | None], [math.inf]),
+        ({"type": "array", "items": MAYBE_DOUBLE}, {"array": ["Infinity"]}, tuple[float | None, ...], (math.inf,)),
+    ],
+    ids=["dict", "list", "tuple"],
+)
+def test_a_collection_in_a_union_keeps_values_that_json_lacks(branch, sent, kind, expected):
+    read = avro({"x": sent}, x={"type": ["string", branch]}).json(holder(x=Point | Colour | str | kind)).x
+    assert (read, type(read)) == (expected, type(expected))
 
 
 PAID = {"type": {"type": "long", "logicalType": "timestamp-millis"}}
