@@ -16,6 +16,7 @@ import base64
 import json
 import math
 from collections.abc import Mapping
+from contextlib import suppress
 from datetime import date, datetime, time
 from decimal import Decimal
 from enum import IntEnum
@@ -218,6 +219,10 @@ class Exporter:
         allowed = value_members(annotation)
         kind = self.resolved(branches[name])[0]
         if len(allowed) > 1:
+            if kind == "string" and str not in allowed:
+                with suppress(ValueError):  # the value type does not say which strings are UUIDs
+                    scalars.SCALARS["uuid"](value)
+                    kind = "uuid"
             classes = allowed if branches[name][0] == "named" else []  # the branch ``int`` may be a date
             by_name = [member for member in classes if getattr(member, "__name__", "") == _short_name(name)]
             matching = by_name or [member for member in allowed if _suits(member, kind)]

@@ -8,6 +8,7 @@ import pickle
 from datetime import UTC, date, datetime, timedelta, timezone
 from decimal import Decimal
 from typing import Any, Generic, TypedDict, TypeVar
+from uuid import UUID
 
 import msgspec
 import pydantic
@@ -190,6 +191,11 @@ MAYBE_DOUBLE = ["null", "double"]
 def test_a_collection_in_a_union_keeps_values_that_json_lacks(branch, sent, kind, expected):
     read = avro({"x": sent}, x={"type": ["string", branch]}).json(holder(x=Point | Colour | str | kind)).x
     assert (read, type(read)) == (expected, type(expected))
+
+
+def test_a_uuid_in_a_union_is_not_read_as_bytes():
+    record = avro({"x": {"string": str(UUID(int=7))}}, x={"type": ["bytes", {"type": "string", "logicalType": "uuid"}]})
+    assert record.json(pydantic.create_model("Holder", x=(bytes | UUID, ...))).x == UUID(int=7)
 
 
 PAID = {"type": {"type": "long", "logicalType": "timestamp-millis"}}
