@@ -81,7 +81,7 @@ class Cell:
                 pending.pop()()
 
         def on_lost(_body):
-            if not self.proxy.victim.startswith("GET"):
+            if self.proxy.is_victim_a_write:
                 ensure_written()
 
         self.proxy.on_lost = on_lost
