@@ -152,16 +152,19 @@ def join(topic):
     return _query_reading(topic, response, [row["right"] for row in response["rows"]], response["stats"]["left_undecodable"])
 
 
-def _start_stream(topic, name):
-    query = {"source": {"topic": topic.name}, "into": {"topic": name}}
+def _json_names(topic):
+    """Return the manual's way for a source to accept Protobuf's JSON names."""
+    schema = topic.setting["name"] if topic.setting else topic.name
+    return {"decode": {"type": "proto", "schema": schema, "follow": "topic", "fallback": True, "apply_defaults": True}}
+
+
+def _start_stream(topic, name, **source):
     try:
-        topic.client.api("PUT", f"/streams/{name}", query)
+        topic.client.api("PUT", f"/streams/{name}", {"source": {"topic": topic.name, **source}, "into": {"topic": name}})
     except Invalid as error:
-        if "proto_names" not in str(error):
+        if source or "proto_names" not in str(error):
             raise
-        # The manual's way to accept Protobuf's JSON names.
-        decode = {"type": "proto", "schema": topic.setting["name"], "follow": "topic", "fallback": True, "apply_defaults": True}
-        topic.client.api("PUT", f"/streams/{name}", query | {"source": {"topic": topic.name, "decode": decode}})
+        _start_stream(topic, name, **_json_names(topic))
     _wait_for_stream(topic, name)
 
 
@@ -186,7 +189,8 @@ def _finish_stream(topic, name):
 
 
 def start_running_query(topic):
-    _start_stream(topic, _create(topic, "running"))
+    would_stop_change = topic.change == "first_schema" and topic.language == "proto" and topic.format != "proto_json"
+    _start_stream(topic, _create(topic, "running"), **(_json_names(topic) if would_stop_change else {}))
 
 
 def running_query(topic):
