@@ -15,6 +15,9 @@ from urllib.parse import quote
 import pytest
 import trio
 
+from ayder.streams.continuous.erasing import sweeper
+from ayder.streams.continuous.erasing.routes import Routes
+from ayder.streams.continuous.erasing.unowned import is_current
 from tests.http.handlers.queues.queue_requests import send
 from tests.streams.erased_keys import SETTINGS, frequent_polling  # noqa: F401 - a fixture
 from tests.streams.erasing.chains import START_MS, contents, dead_letters, declare, erase, expire, order, pipeline, query, refused
@@ -257,6 +260,13 @@ async def empty(chains, output):
         await empty(chains, copy)
 
 
+def has_obsolete_links(client):
+    """Until the sweeper has deleted the link of rows that are gone, it takes new copies for theirs."""
+    state = client.node.broker.state
+    routes = Routes(state)
+    return not all(is_current(state, routes, link) for link in routes.unowned)
+
+
 async def erase_two_at_once(chains):
     """Return the markers of the two people, and the rows that are left."""
     first, second = chains.chance.sample(IDS, 2)
@@ -308,12 +318,14 @@ async def test_a_restore_to_a_time_before_the_declarations_has_the_same_rows(tmp
 
 @pytest.mark.slow
 @seeds(1)
-async def test_the_outputs_of_the_previous_release_are_refused_or_erased_exactly(tmp_path, seed):
+async def test_the_outputs_of_the_previous_release_are_refused_or_erased_exactly(tmp_path, monkeypatch, seed):
+    monkeypatch.setattr(sweeper, "SWEEP_INTERVAL_S", 0.5)
     with previous_release(tmp_path) as (client, directory):
         chains = Chains(client, random.Random(200 + seed), client_description="tombstones=skipped")
         await build(chains)
     async with node_on_disk(directory, raft__node_id="n1") as chains.client:
         await follow_refusals(chains)
+        await until(lambda: not has_obsolete_links(chains.client), interval=0.1)
         await send(chains.client, *(order(user, user % len(IDS) + 1, 20 + user) for user in IDS), topic="orders")
         for _ in HOPS:  # once for each hop of the longest chain
             for stream in (await chains.client.get("/streams"))["streams"]:
