@@ -32,6 +32,8 @@ from tests.system.proxies import adapted, running
 
 pytestmark = pytest.mark.slow
 MAX_FILES = resource.getrlimit(resource.RLIMIT_NOFILE)[1]
+QUICK_PORTS = 28_232 // 2
+"""Beyond half of Linux's default ports, a new connection costs milliseconds, and a busy proxy's attempts time out."""
 STREAM = {"Accept": "text/event-stream"}
 LONG_POLL_MS = 3_000_000
 """Starting 10,000 polls can take longer than the default limit of a minute, and the first ones must still be waiting then."""
@@ -235,9 +237,9 @@ def test_http2_keeps_headers_and_a_cancelled_poll_takes_no_record(site):
 
 @short_and_long("count", 550, 10_000)
 def test_streams_and_long_polls_leave_room_for_a_producer(site, count):
-    """Even the short form exceeds ``http.max_connections`` and nginx's default. Open files can limit the long form."""
+    """Even the short form exceeds ``http.max_connections`` and nginx's default. Files and ports limit the long form."""
     per_connection = 50
-    connections = min(count, (MAX_FILES - 3000) // 2) // per_connection
+    connections = min(count, (MAX_FILES - 3000) // 2, (QUICK_PORTS - 200) // 2) // per_connection
     with ExitStack() as stack:
         clients = []
         for _ in range(connections):
