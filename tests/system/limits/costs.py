@@ -56,6 +56,7 @@ STATED_BUDGETS = {
 """The memory that one request may take regardless of its size, by a part of its label. The manual states these."""
 LONGER_STEPS_S = {
     " transaction_of_": 0.3,  # a transaction is checked in one step and applied in one step, which makes it atomic
+    " commit_many_partitions['offsets'": 0.3,  # likewise an array of as many commits
     "{name} one_value_in_many_groups": 0.2,  # the new query, which runs in the background, processes a record in one step
 }
 """The exceptions to ``MAX_STEP_S``, by a part of the request's label."""
