@@ -53,6 +53,6 @@ def may_rename_fields(spec: StreamQuery | StreamJoin, context: Context) -> TypeG
 
 def _explanation(copies: str, name: str, json_name: str) -> str:
     return (
-        f"{copies} would have the field {name!r} as {json_name!r}; give their topic the schema first, or choose the names with "
-        "source.decode and its proto_names"
+        f"{copies} would have the field {name!r} as {json_name!r}; give their topic the schema first, or create the query anew "
+        "with a source.decode, whose proto_names chooses the names"
     )
