@@ -10,7 +10,8 @@ are *frozen*, and a collection visits only newer objects. There are three rules:
 3. **Make a full pass as a last resort.** A cycle that becomes garbage after it was frozen is found only by unfreezing everything.
    That pause is not justified by growth that has a known cause, so the *expected* number of objects is estimated from the numbers
    of tasks, topics and queues, and the expected memory from that. Whatever else survived the last full pass is added. The next
-   one runs when a freeze finds twice that many objects or bytes, plus some slack.
+   one runs when a freeze finds twice that many objects or bytes, plus some slack. Garbage stays, whereas requests hold their
+   memory only briefly, so the bytes that count are the fewest since the previous freeze.
 
 Anything that comes and goes in large numbers, such as a connection, should therefore leave no cycle behind.
 
@@ -24,6 +25,7 @@ callback could then switch threads at that point, which most C code is not writt
 from __future__ import annotations
 
 import gc
+import math
 import sys
 from collections.abc import Callable, Sized
 from typing import Final, NoReturn, Protocol
@@ -89,6 +91,8 @@ class SurvivorFreezer:
         self._stats = collector.get_stats()
         self._collect_at = 0.0
         self._collect_at_bytes = 0
+        self._lowest_bytes = math.inf
+        """The least memory in use at a poll since the last freeze."""
         self._other_blocks = 0
         """Number of memory blocks that were not frozen objects when those were last counted."""
         self._freeze_baseline()
@@ -109,7 +113,9 @@ class SurvivorFreezer:
             self._unfrozen = self._count_unfrozen()
         self.is_growing = self._unfrozen > unfrozen_before + _GROWING_OBJECTS
 
-        has_memory_grown = self._memory() >= self._collect_at_bytes
+        used_bytes = self._memory()
+        self._lowest_bytes = min(self._lowest_bytes, used_bytes)
+        has_memory_grown = used_bytes >= self._collect_at_bytes
         if not has_memory_grown and self._unfrozen < _COLLECT_OBJECTS and now < self._collect_at:
             return
 
@@ -132,10 +138,11 @@ class SurvivorFreezer:
             self._collector.collect()
             platform.release_free_memory()
             self._freeze_baseline()
+        self._lowest_bytes = math.inf
 
     def _has_too_many_bytes(self) -> bool:
         limit = 2 * (self._peak_expected * _BYTES_PER_OBJECT + self._unexpected_bytes) + _SLACK_BYTES
-        return self._memory() - self._known_bytes() > limit
+        return min(self._lowest_bytes, self._memory()) - self._known_bytes() > limit
 
     def _has_too_many_objects(self, expected: int) -> bool:
         limit = 2 * (expected + self._unexpected) + _SLACK
