@@ -284,6 +284,9 @@ async def test_joins_stops_and_new_leaders_repeat_nothing(seed):
         run = Run(world, handler_times=[0.01, 0.1, 0.5])
         await run.prepare()
         await run.take_steps(20, [run.join, run.join, run.stop, run.stop, run.change_leader], pause_s=6)
+        run.join()
+        await trio.sleep(20)  # a new leader moves no partition at first, so the first process may still have them all
+        await run.take_steps(1, [run.join], pause_s=0)
         await run.check()
         assert len({call.process for call in world.calls}) > 1
         assert [call for call, count in Counter(call[1:] for call in world.calls).items() if count > 1] == []
