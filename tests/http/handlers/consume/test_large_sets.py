@@ -69,7 +69,8 @@ class History:
     in_cursor: list[Partition] = field(default_factory=list)
     seen: set[str] = field(default_factory=set)
 
-    async def run(self, count):
+    async def run(self, count, wanted):
+        """Take ``count`` steps, and up to ten times as many until everything in ``wanted`` has been seen."""
         await self.create("o.kept")
         await self.produce("o.kept")
         await self.client.post("/broker/groups/g/reset", {"topic": "o.kept", "to": "earliest"})
@@ -77,7 +78,10 @@ class History:
             self.create: 2, self.delete: 1.2, self.produce: 10, self.grow: 0.5, self.trim: 1, self.rewind: 0.7, self.read: 8,
             self.commit: 2, self.restart: 0.5,
         }  # fmt: skip
-        for step in self.random.choices(list(weights), list(weights.values()), k=count):
+        for taken in range(10 * count):
+            if taken >= count and self.seen >= wanted:
+                return
+            (step,) = self.random.choices(list(weights), list(weights.values()))
             name = f"o.{self.random.randrange(9)}"
             if step in (self.read, self.commit, self.restart):
                 await step()
@@ -158,12 +162,13 @@ class History:
 @pytest.mark.slow
 @pytest.mark.parametrize("seed", [1, 2, 3, *[in_soak(seed) for seed in range(4, 40)]])
 async def test_a_consumer_gets_what_the_model_says(seed):
+    wanted = {"version 2", "version 3", "version 4", "skipped"}
     async with running() as client:
         history = History(client, Random(seed))
         await history.read()
         await history.restart()
-        await history.run(600)
-    assert history.seen >= {"version 2", "version 3", "version 4", "skipped"}
+        await history.run(600, wanted)
+    assert history.seen >= wanted
 
 
 # -- cost --
