@@ -190,6 +190,18 @@ async def test_a_copy_of_a_topic_that_has_lost_its_protobuf_schema_is_refused(qu
         assert "'total_cents' as 'totalCents'" in (await put(client, "q", COPY, ok=400, query=query))["message"]
 
 
+async def test_a_topic_whose_protobuf_records_are_gone_is_copied_as_json() -> None:
+    async with running() as client:
+        await checked(client, "t", CENTS, kind="proto", encoding="binary")
+        await client.call("POST", "/broker/topics/t/produce", b"\x08\x05", ok=200)
+        await client.call("DELETE", "/broker/topics/t/schema", ok=200)
+        await client.post("/broker/delete-before", {"topic": "t", "partition": 0, "before_offset": 1})
+        await produce(client, "t", {"total_cents": 6})
+        await put(client, "q", COPY | {"source": COPY["source"] | {"decode": {"type": "json"}}})
+        await until_read(client, "q")
+        assert await records(client, "out") == [{"total_cents": 6}]
+
+
 async def test_a_source_gets_a_protobuf_schema_only_if_its_copies_keep_their_names() -> None:
     binary = {"name": "cents", "encoding": "binary"}
     async with running() as client:
